@@ -80,6 +80,11 @@ async fn status_and_doctor_name_a_leader_whose_disk_is_slow() {
     wait_for_output(&server, "doctor", expected).await;
 }
 
+/// Returns a server's entry in `peers.json`.
+fn peers_entry(server: &Server) -> Value {
+    json!({"id": node_id(server), "address": format!("{}:8300", server.ip)})
+}
+
 #[tokio::test]
 async fn servers_that_a_recovery_has_left_out_stand_down() {
     let mut cluster = TestCluster::start(5).await;
@@ -90,9 +95,7 @@ async fn servers_that_a_recovery_has_left_out_stand_down() {
     cluster.servers.iter_mut().for_each(Server::kill);
     // Recover two of the five servers. The other three would be a quorum of the old cluster.
     let mut left_out = cluster.servers.split_off(2);
-    let entry =
-        |server: &Server| json!({"id": node_id(server), "address": format!("{}:8300", server.ip)});
-    let peers: Value = cluster.servers.iter().map(entry).collect();
+    let peers: Value = cluster.servers.iter().map(peers_entry).collect();
     for server in &mut cluster.servers {
         fs::write(file(server, "data/raft/peers.json"), peers.to_string()).unwrap();
         server.start();
@@ -126,6 +129,31 @@ async fn servers_that_a_recovery_has_left_out_stand_down() {
     for server in &left_out {
         wait_until(async || server.metric("herald_raft_stopped").await == Some(1)).await;
     }
+}
+
+#[tokio::test]
+async fn recovery_completes_after_the_chosen_server_has_finished_and_restarted() {
+    let mut cluster = TestCluster::start(3).await;
+    wait_until(async || cli(&cluster.servers[0], "kv put cluster old").await.code == 0).await;
+    cluster.wait_for_same_catalog().await;
+    cluster.servers.iter_mut().for_each(Server::kill);
+    let [chosen, late, _] = &mut cluster.servers[..] else {
+        panic!("there are three servers");
+    };
+    // Listing only itself lets one server finish before the other has seen its position.
+    let alone = json!([peers_entry(chosen)]);
+    fs::write(file(chosen, "data/raft/peers.json"), alone.to_string()).unwrap();
+    chosen.start();
+    wait_until(async || cli(chosen, "kv put cluster new").await.code == 0).await;
+    chosen.kill();
+    chosen.start();
+
+    let both = json!([peers_entry(chosen), peers_entry(late)]);
+    fs::write(file(late, "data/raft/peers.json"), both.to_string()).unwrap();
+    late.start();
+
+    wait_until(async || cli(late, "kv get cluster").await.code == 0).await;
+    assert_eq!(call(late, "GET /v1/kv/cluster?raw", "").await.text(), "new");
 }
 
 #[tokio::test]

@@ -14,11 +14,12 @@ use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_leader::{self as leader, LocalServer};
-use herald_raft::{AddressHints, Raft, RecoveryProof, Role, ServerId, Status};
+use herald_operator::recovery;
+use herald_raft::{AddressHints, Raft, Role, ServerId, Status};
 use herald_runtime::clock;
 use herald_runtime::task::Tasks;
 use herald_store::{Phase, Reader};
-use herald_types::{Member, MemberStatus};
+use herald_types::MemberStatus;
 
 use super::leave::RaftMembership;
 
@@ -155,7 +156,10 @@ pub(super) fn watch_recoveries(membership: &Membership, raft: &Raft, tasks: &Tas
                 announce(&membership, tags::RECOVERED, &proofs.iter().join(",")).await;
                 announced = proofs;
             }
-            for proof in announced_proofs(&membership.lan.members()) {
+            // Whether a member is alive does not matter.
+            let proofs_in_pool =
+                membership.lan.members().iter().flat_map(recovery::announced_proofs).collect_vec();
+            for proof in proofs_in_pool {
                 raft.stand_down_if_replaced(proof).await;
             }
             tokio::select! {
@@ -166,13 +170,6 @@ pub(super) fn watch_recoveries(membership: &Membership, raft: &Raft, tasks: &Tas
         }
         announce(&membership, tags::LEFT_OUT, "1").await;
     });
-}
-
-/// Returns the recovery proofs in the members' tags. Whether a member is alive does not matter.
-fn announced_proofs(members: &[Member]) -> Vec<RecoveryProof> {
-    let lists = members.iter().filter_map(|member| member.tags.get(tags::RECOVERED));
-    let texts = lists.flat_map(|list| list.split(',')).unique();
-    texts.filter_map(|text| text.parse().ok()).collect()
 }
 
 async fn announce(membership: &Membership, tag: &str, value: &str) {

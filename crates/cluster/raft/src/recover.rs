@@ -123,6 +123,15 @@ impl StoppedServer {
         }
     }
 
+    /// Returns the proof that another server announces once it has recovered this server's cluster.
+    /// Returns `None` if this server was left out, because that proof then exists already.
+    pub fn expected_proof(&self) -> Option<RecoveryProof> {
+        if self.log.is_left_out() {
+            return None;
+        }
+        self.log.cluster_id().map(RecoveryProof::replacing)
+    }
+
     /// Makes this server the only member of a new cluster, keeping its whole log.
     ///
     /// With `discard_from`, the entry at that index and all later ones are discarded. This is meant

@@ -5,8 +5,12 @@
 //! with the most recent log then continues alone under a new cluster ID, as after
 //! `herald operator raft recover`. The others move their logs aside and join it as new servers.
 //!
-//! **Invariant**: no server changes its log before it has heard from all listed servers, so all of
-//! them choose the same log.
+//! **Invariants**:
+//!
+//! - The chosen server changes its log only once it has heard from all listed servers.
+//! - The others keep their logs and their files until it has finished. A server that has finished
+//!   forgets its position in a restart, so the chosen one must no longer need theirs. They do not
+//!   need its position, because they recognise its [`RecoveryProof`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +22,7 @@ use serde_json::Value;
 
 use herald_gossip::membership::Membership;
 use herald_gossip::tags;
-use herald_raft::{RecoverError, StoppedServer};
+use herald_raft::{RecoverError, RecoveryProof, StoppedServer};
 use herald_runtime::fs;
 use herald_runtime::task::Tasks;
 use herald_types::{Member, MemberStatus, NodeId};
@@ -27,8 +31,8 @@ const FILE: &str = "peers.json";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of polls between two attempts to join the missing servers.
 const POLLS_PER_JOIN: u32 = 25;
-/// How long a server keeps announcing its position after it has chosen a log, so that slower
-/// servers can still choose.
+/// How long a server keeps announcing its position after it has chosen a log, for slower
+/// servers that have no log, and so recognise no proof.
 const ANNOUNCEMENT_GRACE: Duration = Duration::from_secs(60);
 
 /// The term and index of a log's last entry. Both are zero on a server without a log. Positions
@@ -61,6 +65,37 @@ impl Position {
 struct Candidate {
     id: NodeId,
     position: Position,
+}
+
+/// What this server does with its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Decision {
+    /// The cluster continues from it.
+    Keep,
+    /// Another server has recovered the cluster.
+    MoveAside,
+}
+
+/// How far the listed servers have come.
+#[derive(Debug, PartialEq, Eq)]
+enum Progress<'a> {
+    /// The servers on these hosts have yet to announce their positions.
+    Missing(Vec<&'a str>),
+    /// None of them has a log.
+    NoLog,
+    /// This other server has the most recent log, and has yet to finish.
+    Chosen(NodeId),
+    Decided(Decision),
+}
+
+/// Follows the other listed servers in gossip.
+struct Observer<'a> {
+    own: Candidate,
+    others: Vec<&'a Peer>,
+    /// See [`StoppedServer::expected_proof`].
+    expected_proof: Option<RecoveryProof>,
+    /// The server with the most recent log. It is remembered, because positions can disappear.
+    chosen: Option<NodeId>,
 }
 
 /// The recovery failed. `peers.json` stays, so the next start tries again.
@@ -167,7 +202,13 @@ impl Recovery {
             opened => Some(opened?),
         };
         let position = server.as_ref().map(Position::of).unwrap_or_default();
-        let chosen = self.choose(membership, position).await;
+        tracing::info!(
+            "this server's log ends in term {} at index {}",
+            position.term,
+            position.index
+        );
+        let expected_proof = server.as_ref().and_then(StoppedServer::expected_proof);
+        let decision = self.decide(membership, position, expected_proof).await?;
 
         // Withdraw the position after the grace period, or a later recovery would take it for a
         // current one.
@@ -178,7 +219,7 @@ impl Recovery {
         });
 
         // The log is closed even after a failure.
-        let prepared = self.prepare_directory(server.as_mut(), chosen).await;
+        let prepared = self.prepare_directory(server.as_mut(), decision).await;
         if let Some(server) = server {
             server.close().await;
         }
@@ -193,12 +234,12 @@ impl Recovery {
             // If a power failure brought the file back, the server would start another recovery.
             fs::sync_name(&file).map_err(RecoverError::from)?;
         }
+        let source = match decision {
+            Decision::Keep => "this server's log",
+            Decision::MoveAside => "the log of another server",
+        };
         tracing::warn!(
-            "deleted {FILE} file after successful recovery: the cluster continues from the log of \
-             server {}, which ends in term {} at index {}",
-            chosen.id,
-            chosen.position.term,
-            chosen.position.index
+            "deleted {FILE} file after successful recovery: the cluster continues from {source}"
         );
         Ok(())
     }
@@ -208,16 +249,12 @@ impl Recovery {
     async fn prepare_directory(
         &self,
         server: Option<&mut StoppedServer>,
-        chosen: Candidate,
+        decision: Decision,
     ) -> Result<PathBuf, RecoverError> {
-        // If even the most recent position is zero, none of the listed servers has a log.
-        if chosen.position == Position::default() {
-            return Err(RecoverError::Missing(self.directory.clone()));
-        }
         let Some(server) = server else {
             return Ok(self.directory.clone());
         };
-        if chosen.id != self.own_id {
+        if decision == Decision::MoveAside {
             return server.move_aside();
         }
         let discard_from = None;
@@ -225,42 +262,43 @@ impl Recovery {
         Ok(self.directory.clone())
     }
 
-    /// Announces this server's position, waits for the positions of all listed servers, and returns
-    /// the server with the most recent log.
-    async fn choose(&self, membership: &Membership, position: Position) -> Candidate {
+    /// Announces this server's position, and waits until the fate of its log is decided.
+    async fn decide(
+        &self,
+        membership: &Membership,
+        position: Position,
+        expected_proof: Option<RecoveryProof>,
+    ) -> Result<Decision, RecoverError> {
         drop(membership.set_tag(tags::RECOVERY, &position.to_tag()).await);
 
         let lan = &membership.lan;
         let own = Candidate { id: self.own_id, position };
+        let others = self.peers.iter().filter(|peer| peer.id != own.id).collect();
+        let mut observer = Observer { own, others, expected_proof, chosen: None };
         let mut polls = 0_u32;
         loop {
-            let members = lan.members();
-            let mut candidates = Vec::new();
-            let mut missing_hosts = Vec::new();
-            for peer in &self.peers {
-                if peer.id == own.id {
-                    candidates.push(own);
-                } else if let Some(position) = announced(&members, peer.id) {
-                    candidates.push(Candidate { id: peer.id, position });
-                } else {
-                    missing_hosts.push(peer.host.as_str());
+            let awaited = match observer.observe(&lan.members()) {
+                Progress::Missing(hosts) => format!(
+                    "{} to start with the same {FILE}; list only the servers that survive",
+                    hosts.join(", ")
+                ),
+                Progress::Chosen(id) => {
+                    format!("server {id}, whose log is the most recent, to finish")
                 }
-            }
-            if missing_hosts.is_empty() {
-                return most_recent(&candidates).unwrap_or(own);
-            }
+                Progress::NoLog => return Err(RecoverError::Missing(self.directory.clone())),
+                Progress::Decided(decision) => return Ok(decision),
+            };
 
             if polls.is_multiple_of(POLLS_PER_JOIN) {
-                let hosts = missing_hosts.join(", ");
-                tracing::warn!(
-                    "waiting for {hosts} to start with the same {FILE}; list only the servers that \
-                     survive"
-                );
+                tracing::warn!("waiting for {awaited}");
                 // The file has no gossip ports, but all servers usually use the same one, so try
                 // this server's.
                 let port = lan.address().port();
-                let targets =
-                    missing_hosts.iter().map(|host| format!("{host}:{port}")).collect_vec();
+                let targets = observer
+                    .others
+                    .iter()
+                    .map(|peer| format!("{}:{port}", peer.host))
+                    .collect_vec();
                 let ignore_old_events = true;
                 lan.join(&targets, ignore_old_events).await;
             }
@@ -270,6 +308,52 @@ impl Recovery {
     }
 }
 
+impl<'a> Observer<'a> {
+    fn observe(&mut self, members: &[Member]) -> Progress<'a> {
+        let mut candidates = vec![self.own];
+        let mut missing_hosts = Vec::new();
+        for &peer in &self.others {
+            match announced(members, peer.id) {
+                Some(position) => candidates.push(Candidate { id: peer.id, position }),
+                None => missing_hosts.push(peer.host.as_str()),
+            }
+        }
+        if missing_hosts.is_empty() {
+            let chosen = most_recent(&candidates).unwrap_or(self.own);
+            if chosen.position == Position::default() {
+                return Progress::NoLog;
+            }
+            self.chosen = Some(chosen.id);
+        }
+
+        if self.others.iter().any(|peer| self.has_finished(members, peer.id)) {
+            return Progress::Decided(Decision::MoveAside);
+        }
+        match self.chosen {
+            None => Progress::Missing(missing_hosts),
+            Some(id) if id == self.own.id => Progress::Decided(Decision::Keep),
+            Some(id) => Progress::Chosen(id),
+        }
+    }
+
+    /// Returns whether the server `id` runs in the recovered cluster.
+    fn has_finished(&self, members: &[Member], id: NodeId) -> bool {
+        let Some(member) = live_member(members, id) else {
+            return false;
+        };
+        // Any proof counts from the chosen server. It has been seen in this recovery, and announces
+        // none until that is over.
+        let is_chosen = self.chosen == Some(id);
+        announced_proofs(member).any(|proof| is_chosen || Some(proof) == self.expected_proof)
+    }
+}
+
+/// Returns the recovery proofs in a member's tags. A server announces them once its Raft runs.
+pub fn announced_proofs(member: &Member) -> impl Iterator<Item = RecoveryProof> {
+    let list = member.tags.get(tags::RECOVERED).map_or("", String::as_str);
+    list.split(',').filter_map(|text| text.parse().ok())
+}
+
 /// Returns the server with the most recent log. The ID breaks a tie, so that all choose the same.
 fn most_recent(candidates: &[Candidate]) -> Option<Candidate> {
     candidates.iter().max_by_key(|server| (server.position, server.id.as_u128())).copied()
@@ -277,10 +361,13 @@ fn most_recent(candidates: &[Candidate]) -> Option<Candidate> {
 
 /// Returns the position that the live member with this ID announces.
 fn announced(members: &[Member], id: NodeId) -> Option<Position> {
-    let member = members
+    Position::from_tag(live_member(members, id)?.tags.get(tags::RECOVERY)?)
+}
+
+fn live_member(members: &[Member], id: NodeId) -> Option<&Member> {
+    members
         .iter()
-        .find(|member| member.status == MemberStatus::Alive && tags::node_id(member) == Some(id))?;
-    Position::from_tag(member.tags.get(tags::RECOVERY)?)
+        .find(|member| member.status == MemberStatus::Alive && tags::node_id(member) == Some(id))
 }
 
 /// Reads the entries of the file. As in Go, the case of their keys does not matter.
@@ -329,6 +416,8 @@ fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<Peer>, PeersFileError> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
     #[test]
@@ -373,7 +462,7 @@ mod tests {
             name: id.to_string(),
             address: [10, 0, 0, 1].into(),
             port: 8301,
-            tags: std::sync::Arc::new(tags.map(|(key, value)| (key.to_owned(), value)).into()),
+            tags: Arc::new(tags.map(|(key, value)| (key.to_owned(), value)).into()),
             status,
             versions: [0; 6],
         }
@@ -391,6 +480,61 @@ mod tests {
         ] {
             assert_eq!(most_recent(&[winner, loser]), Some(winner));
             assert_eq!(most_recent(&[loser, winner]), Some(winner));
+        }
+    }
+
+    /// Returns the progress after `peer` has announced each pair of a position and proofs in turn.
+    fn progress_after<'a>(
+        peer: &'a Peer,
+        own_position: &str,
+        expected_proof: Option<&str>,
+        announcements: &[(&str, &str)],
+    ) -> Progress<'a> {
+        let position = Position::from_tag(own_position).unwrap();
+        let mut observer = Observer {
+            own: Candidate { id: NodeId::from_u128(1), position },
+            others: vec![peer],
+            expected_proof: expected_proof.map(|text| text.parse().unwrap()),
+            chosen: None,
+        };
+        let mut progress = observer.observe(&[]);
+        for &(position, proofs) in announcements {
+            let mut other = member(peer.id, MemberStatus::Alive, position);
+            Arc::make_mut(&mut other.tags).insert(tags::RECOVERED.to_owned(), proofs.to_owned());
+            progress = observer.observe(&[other]);
+        }
+        progress
+    }
+
+    #[test]
+    fn server_gives_up_its_log_only_once_the_chosen_one_has_finished() {
+        let peer = Peer { id: NodeId::from_u128(2), host: "s2".to_owned() };
+        for (announcement, expected) in [
+            (("", ""), Progress::Missing(vec!["s2"])),
+            (("3:4", ""), Progress::Decided(Decision::Keep)),
+            (("3:6", ""), Progress::Chosen(peer.id)),
+            (("3:6", "a"), Progress::Decided(Decision::MoveAside)),
+            // The other has finished, and has restarted since.
+            (("", "b,a"), Progress::Decided(Decision::MoveAside)),
+            // The other still runs, with the proof of an earlier recovery.
+            (("", "b"), Progress::Missing(vec!["s2"])),
+        ] {
+            let progress = progress_after(&peer, "3:5", Some("a"), &[announcement]);
+            assert_eq!(progress, expected, "{announcement:?}");
+        }
+    }
+
+    #[test]
+    fn server_without_a_log_remembers_the_chosen_one() {
+        let peer = Peer { id: NodeId::from_u128(2), host: "s2".to_owned() };
+        for (announcements, expected) in [
+            (vec![("0:0", "")], Progress::NoLog),
+            (vec![("", "a")], Progress::Missing(vec!["s2"])),
+            (vec![("3:6", ""), ("", "")], Progress::Chosen(peer.id)),
+            (vec![("3:6", ""), ("", "a")], Progress::Decided(Decision::MoveAside)),
+        ] {
+            let progress = progress_after(&peer, "0:0", None, &announcements);
+            assert_eq!(progress, expected, "{announcements:?}");
         }
     }
 
