@@ -73,6 +73,9 @@ pub enum ChangeError {
     /// a server that started without a log acknowledges no entries.
     #[error("a learner has not acknowledged any entry")]
     NotAdmitted,
+    /// Too few of the voters that a removal would leave have responded. Nothing changed.
+    #[error("the remaining voters that respond would not be a majority")]
+    NoMajorityLeft,
     /// The change was not committed within this time, but may still be.
     #[error("not committed within {0:?}")]
     Timeout(Duration),

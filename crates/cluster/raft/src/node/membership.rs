@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::type_config::TypeConfigExt as _;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 use tokio::time::{sleep, timeout};
 
@@ -19,6 +20,8 @@ use crate::{ChangeError, MembershipChange};
 
 /// Maximum wait for a change to be committed.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for the voters that a removal leaves to respond.
+const REMAINING_VOTERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for another server to become the leader.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -198,6 +201,37 @@ impl Core {
         Ok(())
     }
 
+    /// Waits until a majority of the voters other than `removed` has acknowledged a new request.
+    ///
+    /// A removal takes effect before it is committed, so without that majority nothing more could be
+    /// committed. That includes the admission of a voter that has lost its log, which gossip lists as
+    /// alive.
+    async fn confirm_majority_without(
+        &self,
+        removed: &BTreeSet<ServerId>,
+    ) -> Result<(), ChangeError> {
+        let start = Types::now();
+        let is_confirmed = |metrics: &RaftMetrics<Types>| {
+            // openraft itself rejects a change at a follower, and one that leaves no voter.
+            let Some(heartbeats) = &metrics.heartbeat else {
+                return true;
+            };
+            let voters = metrics.membership_config.voter_ids();
+            let remaining: Vec<_> = voters.filter(|id| !removed.contains(id)).collect();
+            let has_responded = |id: ServerId| {
+                let acknowledged = heartbeats.get(&id).and_then(Option::as_ref);
+                id == self.id || acknowledged.is_some_and(|sent_at| **sent_at >= start)
+            };
+            let responses = remaining.iter().filter(|id| has_responded(**id)).count();
+            remaining.is_empty() || responses > remaining.len() / 2
+        };
+        let wait = self.openraft.wait(Some(REMAINING_VOTERS_TIMEOUT));
+        if wait.metrics(is_confirmed, "the remaining voters respond").await.is_err() {
+            return Err(ChangeError::NoMajorityLeft);
+        }
+        Ok(())
+    }
+
     async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
         let members = match change {
             MembershipChange::AddLearner(id, _) if !self.can_add(id) => {
@@ -210,6 +244,7 @@ impl Core {
             }
             MembershipChange::Remove(ids) => {
                 if ids.iter().any(|id| self.is_voter(*id)) {
+                    self.confirm_majority_without(&ids).await?;
                     self.demote(&ids).await?;
                 }
                 ChangeMembers::RemoveNodes(ids)

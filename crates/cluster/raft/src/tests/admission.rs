@@ -118,3 +118,23 @@ async fn learners_that_are_promoted_at_once_are_admitted_first() {
     cluster.server(ServerId(3)).write().await;
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn voter_is_not_removed_while_the_majority_would_need_one_that_lost_its_log() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
+    let index = cluster.leader().await.write().await;
+    cluster.wait_until_complete(index).await;
+    let [leader, wiped, leaving] = cluster.roles().await;
+    let config = cluster.wipe(wiped).await;
+    let removal = || MembershipChange::Remove([leaving].into());
+
+    let refused = cluster.server(leader).raft.change_membership(removal()).await;
+
+    assert_eq!(refused, Err(ChangeError::NoMajorityLeft));
+    let index = cluster.server(leader).write().await;
+    cluster.start_server(config).await;
+    cluster.wait_until_complete(index).await;
+    cluster.server(leader).raft.change_membership(removal()).await.unwrap();
+    cluster.stop().await;
+}
