@@ -15,7 +15,7 @@ use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_leader::{self as leader, LocalServer};
 use herald_operator::recovery;
-use herald_raft::{AddressHints, Raft, Role, ServerId, Status};
+use herald_raft::{AddressHints, Raft, RecoveryProof, Role, ServerId, Status};
 use herald_runtime::clock;
 use herald_runtime::task::Tasks;
 use herald_store::{Phase, Reader};
@@ -148,6 +148,7 @@ pub(super) fn watch_recoveries(membership: &Membership, raft: &Raft, tasks: &Tas
     let mut status = raft.subscribe_status();
     tasks.spawn_named("recoveries", async move {
         let mut announced = Vec::new();
+        let mut proofs_in_pool = distinct_proofs(&membership.lan);
         while !raft.is_left_out() {
             // A new server gets the proofs just before its first log entries. Those entries change
             // the Raft status, so waking on the status is enough to notice new proofs.
@@ -156,20 +157,32 @@ pub(super) fn watch_recoveries(membership: &Membership, raft: &Raft, tasks: &Tas
                 announce(&membership, tags::RECOVERED, &proofs.iter().join(",")).await;
                 announced = proofs;
             }
-            // Whether a member is alive does not matter.
-            let proofs_in_pool =
-                membership.lan.members().iter().flat_map(recovery::announced_proofs).collect_vec();
-            for proof in proofs_in_pool {
+            for &proof in &proofs_in_pool {
                 raft.stand_down_if_replaced(proof).await;
             }
+            // The status changes with every write, which is too often to scan the members.
             tokio::select! {
-                Ok(()) = members_changed.changed() => {}
+                Ok(()) = members_changed.changed() => {
+                    proofs_in_pool = distinct_proofs(&membership.lan);
+                }
                 Ok(()) = status.changed() => {}
                 else => return,
             }
         }
         announce(&membership, tags::LEFT_OUT, "1").await;
     });
+}
+
+/// Returns the recovery proofs that the members of `pool` announce, whether they are alive or not.
+fn distinct_proofs(pool: &Pool) -> Vec<RecoveryProof> {
+    let mut proofs = Vec::new();
+    for proof in pool.members().iter().flat_map(recovery::announced_proofs) {
+        // All servers of a cluster announce the same few.
+        if !proofs.contains(&proof) {
+            proofs.push(proof);
+        }
+    }
+    proofs
 }
 
 async fn announce(membership: &Membership, tag: &str, value: &str) {
