@@ -89,7 +89,7 @@ enum Progress<'a> {
 }
 
 /// Follows the other listed servers in gossip.
-struct Observer<'a> {
+struct PeerTracker<'a> {
     own: Candidate,
     others: Vec<&'a Peer>,
     /// See [`StoppedServer::expected_proof`].
@@ -274,10 +274,10 @@ impl Recovery {
         let lan = &membership.lan;
         let own = Candidate { id: self.own_id, position };
         let others = self.peers.iter().filter(|peer| peer.id != own.id).collect();
-        let mut observer = Observer { own, others, expected_proof, chosen: None };
+        let mut tracker = PeerTracker { own, others, expected_proof, chosen: None };
         let mut polls = 0_u32;
         loop {
-            let awaited = match observer.observe(&lan.members()) {
+            let awaited = match tracker.observe(&lan.members()) {
                 Progress::Missing(hosts) => format!(
                     "{} to start with the same {FILE}; list only the servers that survive",
                     hosts.join(", ")
@@ -294,11 +294,8 @@ impl Recovery {
                 // The file has no gossip ports, but all servers usually use the same one, so try
                 // this server's.
                 let port = lan.address().port();
-                let targets = observer
-                    .others
-                    .iter()
-                    .map(|peer| format!("{}:{port}", peer.host))
-                    .collect_vec();
+                let targets =
+                    tracker.others.iter().map(|peer| format!("{}:{port}", peer.host)).collect_vec();
                 let ignore_old_events = true;
                 lan.join(&targets, ignore_old_events).await;
             }
@@ -308,7 +305,7 @@ impl Recovery {
     }
 }
 
-impl<'a> Observer<'a> {
+impl<'a> PeerTracker<'a> {
     fn observe(&mut self, members: &[Member]) -> Progress<'a> {
         let mut candidates = vec![self.own];
         let mut missing_hosts = Vec::new();
@@ -491,17 +488,17 @@ mod tests {
         announcements: &[(&str, &str)],
     ) -> Progress<'a> {
         let position = Position::from_tag(own_position).unwrap();
-        let mut observer = Observer {
+        let mut tracker = PeerTracker {
             own: Candidate { id: NodeId::from_u128(1), position },
             others: vec![peer],
             expected_proof: expected_proof.map(|text| text.parse().unwrap()),
             chosen: None,
         };
-        let mut progress = observer.observe(&[]);
+        let mut progress = tracker.observe(&[]);
         for &(position, proofs) in announcements {
             let mut other = member(peer.id, MemberStatus::Alive, position);
             Arc::make_mut(&mut other.tags).insert(tags::RECOVERED.to_owned(), proofs.to_owned());
-            progress = observer.observe(&[other]);
+            progress = tracker.observe(&[other]);
         }
         progress
     }
