@@ -174,7 +174,8 @@ keys! {
         max_catalog_bytes: u64 = memory::available_bytes().map_or(0, |bytes| bytes / 4)
             => integer("limits.catalog_max_bytes", 0..=i64::MAX).reloads(),
         /// Maximum memory for a server's KV store, in bytes. A full store rejects writes that would
-        /// grow it; 0 means unlimited. Default: a quarter of the memory available to the process.
+        /// add a key or enlarge a value; 0 means unlimited. Default: a quarter of the memory
+        /// available to the process.
         max_kv_bytes: u64 = memory::available_bytes().map_or(0, |bytes| bytes / 4)
             => integer("limits.kv_max_bytes", 0..=i64::MAX).reloads(),
         /// Maximum memory for a server's sessions, in bytes; 0 means unlimited. A session takes
