@@ -175,6 +175,9 @@ def observe(agent, far, fault, new_names):
     recovered = max(prober.first(correct, repaired).ended for prober, (*_, correct) in zip(probers, probes))
     columns = [prober.stop() for prober in probers]
     eventually("the datacenter is whole", far.is_whole)
+    # Consul has no pre-vote, so a restarted server can depose the leader for as long as it has not heard from it.
+    for server in far.servers:
+        eventually("the server knows the leader", lambda: server.get("status/leader"))
     eventually("a write", lambda: far.server.put("kv/bell", "ring"))
     blocked_outcome, unblocked = blocked.result() if wait([blocked], 10).done else ("hangs", time.monotonic())
     return Observation(
