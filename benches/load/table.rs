@@ -57,7 +57,7 @@ impl Table {
         let medians: Vec<_> = results.iter().map(|samples| samples.median(&metric)).collect();
         let row = self.row(title, medians.iter().copied().map(format_number));
         if let [first, others @ ..] = medians.as_slice() {
-            let ratios = others.iter().map(|other| format!("{:.3}", first / other));
+            let ratios = others.iter().map(|other| format_ratio(first / other));
             row.ratios = ratios.format(", ").to_string();
         }
         row
@@ -149,4 +149,10 @@ fn format_number(number: f64) -> String {
         _ => 2,
     };
     format!("{number:.decimals$}")
+}
+
+/// Rounds to three decimals, or to five if that would leave only one significant digit.
+fn format_ratio(ratio: f64) -> String {
+    let decimals = if ratio.abs() < 0.01 { 5 } else { 3 };
+    format!("{ratio:.decimals$}")
 }
