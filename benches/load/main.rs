@@ -100,6 +100,8 @@ enum Command {
     Deaths(cluster::deaths::Options),
     /// Traffic, server CPU and memory for idle client agents
     Idle(cluster::idle::Options),
+    /// Bytes, CPU and memory for the names that client agents keep current
+    Fanout(cluster::fanout::Options),
     /// Time until many client agents that start at once have joined
     Storm(cluster::storm::Options),
     /// Restart of a server with a large catalog after SIGKILL
@@ -193,6 +195,7 @@ async fn measure(bench: &Bench, command: Command) -> Result<()> {
         Command::Kills(options) => cluster::kills::run(bench, &options).await,
         Command::Deaths(options) => cluster::deaths::run(bench, &options).await,
         Command::Idle(options) => cluster::idle::run(bench, &options).await,
+        Command::Fanout(options) => cluster::fanout::run(bench, &options).await,
         Command::Storm(options) => cluster::storm::run(bench, &options).await,
         Command::Restart(options) => cluster::restart::run(bench, &options).await,
         Command::Keys(options) => cluster::keys::run(bench, &options).await,

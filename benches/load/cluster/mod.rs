@@ -3,6 +3,7 @@
 
 pub(crate) mod deaths;
 mod detection;
+pub(crate) mod fanout;
 pub(crate) mod idle;
 pub(crate) mod keys;
 pub(crate) mod kills;
