@@ -109,7 +109,8 @@ async fn start_leader(interval: Duration, pool: &FakePool) -> TestLeader {
 
 impl TestLeader {
     fn node(&self, name: &str) -> Option<Arc<NodeEntry>> {
-        self.reader.catalog().node(&name.parse().unwrap()).cloned()
+        // Tests go on to read the state's index, and `Reader::catalog` is published before that.
+        self.reader.state().catalog.node(&name.parse().unwrap()).cloned()
     }
 
     /// Returns the status of the node's `serfHealth` check.
@@ -463,7 +464,7 @@ async fn restarting_member_fails_only_after_its_grace_period() {
     let mut members = ["late", "restarting", "crashed", "gone"].map(client);
     let pool = FakePool::new(&members);
     let leader = start_leader(NEVER, &pool).await;
-    leader.eventually(|leader| leader.reader.catalog().node_count() == members.len()).await;
+    leader.eventually(|leader| leader.reader.state().catalog.node_count() == members.len()).await;
     let now = clock::timestamp().0;
     let begin = |node: &str, until| {
         cluster::Operation::BeginRestart(Restart {
