@@ -2,8 +2,9 @@
 //! node, address owner or API response, which its own watcher task keeps up to date. The entry of
 //! the `consul` service always exists, because its reads serve as the heartbeat that shows whether
 //! the servers are reachable.
-//!
-//! This file is long because every event of an entry is handled here, one at a time.
+
+mod eviction;
+mod fetches;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,40 +16,26 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use herald_api::MAX_LAST_CONTACT;
 use herald_api::encoding::{CachedResponse, ForwardedResponses};
-use herald_api::{MAX_LAST_CONTACT, MethodError};
 use herald_runtime::clock;
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::negative_cache::NegativeCache;
-use herald_runtime::simulation::rare_branch;
 use herald_runtime::task::Tasks;
 use herald_store::partial::{AbsentNames, Presence};
 use herald_store::{Reader, Writer};
-use herald_types::{Consistency, Index, SERVERS_SERVICE};
+use herald_types::{Index, SERVERS_SERVICE};
 
+use self::fetches::Waiters;
 use super::catalog::{PartialCatalog, UpdateError};
 use super::config::{Config, MAX_BLOCKING_QUERIES};
 use super::error::CacheError;
 use super::fetch_limiter::FetchLimiter;
 use super::key::CacheKey;
-use super::shared::{
-    FetchKey, HEARTBEAT_INTERVAL, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport, Shared,
-};
-use super::source::{CacheSource, EntryContent, EntryUpdate, ReadOptions};
+use super::shared::{FetchKey, MAX_REGRESSIONS, ReadReport, Shared};
+use super::source::{CacheSource, EntryContent, EntryUpdate};
 use super::watcher::EntryWatcher;
 
-/// Maximum number of address entries, which cache the node or service that has an IP address. They
-/// are expensive: a server must scan its catalog to find an address, and no blocking query reports
-/// changes of an address.
-const MAX_ADDRESS_ENTRIES: usize = 256;
-/// Time after which an unused entry is removed.
-const MAX_IDLE: Duration = Duration::from_secs(600);
-/// Time after which an unused address entry is removed. It is short, because the servers are polled
-/// for as long as the entry exists.
-const MAX_ADDRESS_IDLE: Duration = Duration::from_secs(30);
-/// Time after which an unused cached response is removed, as in Consul. A response that is polled
-/// is removed after `MAX_IDLE` instead.
-const MAX_RESPONSE_IDLE: Duration = Duration::from_secs(72 * 3_600);
 /// Interval between scans for unused entries.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -61,16 +48,9 @@ const MISSING_TTL: Duration = Duration::from_secs(1);
 const FETCHES_PER_SECOND: u32 = 500;
 /// Maximum number of initial fetches in flight.
 const MAX_FETCHES: usize = 64;
-/// Maximum number of address fetches in flight. Each makes a server scan its catalog.
-const MAX_ADDRESS_FETCHES: usize = 8;
-/// Timeout of an initial fetch.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Capacity of the queue of read reports.
 const MAX_QUEUED_REPORTS: usize = 64;
-/// When the entry limit is reached, 1/64 of the entries are evicted at once, so that the least
-/// recently used entry need not be searched for on every insert.
-const EVICTION_DIVISOR: usize = 64;
 
 /// Called for each response of a server, with the time since that server last heard from the
 /// leader.
@@ -131,18 +111,6 @@ impl Entry {
         self.presence = Some(presence);
         self.regressions = 0;
     }
-}
-
-/// The callers waiting for one fetch.
-#[derive(Debug, Default)]
-struct Waiters {
-    /// Callers that the fetch in flight will answer.
-    current: Vec<Reply>,
-    /// Callers that need a fresh result but arrived after the fetch had started. They wait for
-    /// another fetch.
-    next: Vec<Reply>,
-    /// Whether the permissions changed after the fetch had started, so that its result is unusable.
-    is_invalidated: bool,
 }
 
 metrics! {
@@ -282,106 +250,6 @@ impl CacheTask {
         }
     }
 
-    fn handle_request(&mut self, request: EntryRequest) {
-        let now = clock::now();
-        let needs_fresh = request.kind == RequestKind::Fresh;
-        if request.kind == RequestKind::Watched {
-            self.watched.insert(request.key.clone());
-            // The negative cache would answer the request below without ever starting an entry.
-            self.missing.remove(&request.key);
-        }
-
-        if !needs_fresh && let Some(presence) = self.use_cached(&request.key, now) {
-            send_reply(request.reply, Ok(presence));
-            return;
-        }
-
-        let fetch_key = FetchKey { cache_key: request.key, needs_fresh };
-        if let Some(waiters) = self.fetches.get_mut(&fetch_key) {
-            if needs_fresh {
-                // The fetch in flight started before this request, so it is not fresh enough.
-                waiters.next.push(request.reply);
-            } else {
-                // Share the fetch in flight, so that a burst of queries causes one read.
-                waiters.current.push(request.reply);
-            }
-            return;
-        }
-
-        if self.admit_fetch(&fetch_key.cache_key, now) {
-            self.start_fetch(fetch_key, vec![request.reply]);
-        } else {
-            self.metrics.rejected.inc();
-            // Without an entry or a fetch, nothing would ever remove the name from `watched`.
-            self.unwatch_without_entry(&fetch_key.cache_key);
-            send_reply(request.reply, Err(CacheError::Busy));
-        }
-    }
-
-    /// Returns whether a name exists, according to its entry or the negative cache. Returns `None`
-    /// if neither knows, so that the name must be fetched. Marks the entry as used.
-    fn use_cached(&mut self, cache_key: &CacheKey, now: Instant) -> Option<Presence> {
-        if let Some(entry) = self.entries.get_mut(cache_key)
-            && let Some(presence) = entry.presence
-        {
-            entry.last_used = now;
-            return Some(presence);
-        }
-        self.missing.contains(cache_key, now).then_some(Presence::Missing)
-    }
-
-    /// Counts a new fetch against the limits if they allow it, and returns whether they did.
-    fn admit_fetch(&mut self, cache_key: &CacheKey, now: Instant) -> bool {
-        if cache_key.is_address() && self.address_fetches() >= MAX_ADDRESS_FETCHES {
-            return false;
-        }
-        // A name that is already cached does not count against the fetch rate. Only a request for a
-        // fresh result fetches such a name again.
-        let is_cached = self.entries.get(cache_key).is_some_and(|entry| entry.presence.is_some());
-        let limiter = self.limiter(cache_key);
-        if is_cached { limiter.try_acquire_ignoring_rate() } else { limiter.try_acquire(now) }
-    }
-
-    /// Returns the limiter that admits fetches of this key.
-    fn limiter(&mut self, cache_key: &CacheKey) -> &mut FetchLimiter {
-        if cache_key.is_read() { &mut self.response_limiter } else { &mut self.name_limiter }
-    }
-
-    /// Removes the name from `watched`, unless it has an entry.
-    fn unwatch_without_entry(&mut self, cache_key: &CacheKey) {
-        if !self.entries.contains_key(cache_key) {
-            self.watched.remove(cache_key);
-        }
-    }
-
-    /// Returns the number of address fetches in flight.
-    fn address_fetches(&self) -> usize {
-        self.fetches.keys().filter(|fetch| fetch.cache_key.is_address()).count()
-    }
-
-    /// Starts a fetch that the limiter has admitted.
-    fn start_fetch(&mut self, key: FetchKey, waiters: Vec<Reply>) {
-        self.metrics.fetches.inc();
-        self.fetches.entry(key.clone()).or_default().current = waiters;
-
-        let options = ReadOptions {
-            consistency: if key.needs_fresh { Consistency::Default } else { Consistency::Stale },
-            index: Index::ZERO,
-            wait: Duration::ZERO,
-            timeout: FETCH_TIMEOUT,
-            is_watch: false,
-        };
-        let source = Arc::clone(&self.shared.source);
-        let reports = self.shared.reports.clone();
-        // Read in a separate task, so that a slow server does not stall the other entries.
-        self.tasks.spawn_named("cache-fetch", async move {
-            let outcome = source.read(&key.cache_key, &options).await;
-            let report = ReadReport::Fetched(key, outcome);
-            // The send fails only when the agent is stopping.
-            drop(reports.send(report).await);
-        });
-    }
-
     fn handle_report(&mut self, report: ReadReport) {
         match report {
             ReadReport::Fetched(key, outcome) => self.finish_fetch(key, outcome),
@@ -434,56 +302,6 @@ impl CacheTask {
         {
             tracing::error!("{cache_key} could not be evicted: {error}");
         }
-    }
-
-    /// Applies the result of a finished fetch and replies to its callers.
-    fn finish_fetch(&mut self, key: FetchKey, response: Result<EntryUpdate, MethodError>) {
-        let cache_key = &key.cache_key;
-        self.limiter(cache_key).release();
-        let Some(mut waiters) = self.fetches.remove(&key) else {
-            return;
-        };
-
-        if waiters.is_invalidated {
-            // The response may be filtered for the old permissions. A watcher would not correct
-            // that until the name's Raft index changes, so all callers wait for another fetch.
-            waiters.next.append(&mut waiters.current);
-        } else {
-            let outcome = match response {
-                Ok(update) => self.apply_fetched(cache_key, update),
-                Err(error) => Err(CacheError::Read(error)),
-            };
-            if let Err(error) = &outcome {
-                self.metrics.failed.inc();
-                self.unwatch_without_entry(cache_key);
-                tracing::debug!("failed to fetch {cache_key}: {error}");
-            }
-            for reply in waiters.current {
-                send_reply(reply, outcome.clone());
-            }
-        }
-
-        if !waiters.next.is_empty() {
-            // Count the next fetch as in flight. The finished fetch was released above, so this
-            // cannot fail.
-            self.limiter(cache_key).try_acquire_ignoring_rate();
-            self.start_fetch(key, waiters.next);
-        }
-    }
-
-    /// Applies the update that a fetch has returned, and records the contact with its server.
-    fn apply_fetched(
-        &mut self,
-        cache_key: &CacheKey,
-        update: EntryUpdate,
-    ) -> Result<Presence, CacheError> {
-        let last_contact = update.last_contact;
-        let presence = self
-            .apply_update(cache_key, update)
-            .map_err(|error| CacheError::InvalidResponse(error.to_string()))?;
-        // Record the contact only after applying, or old data would briefly count as current.
-        self.record_contact(last_contact);
-        Ok(presence)
     }
 
     /// Records that a server has responded.
@@ -657,131 +475,6 @@ impl CacheTask {
         }
         Ok(())
     }
-
-    /// Makes space for a new entry of `cache_key`: evicts the least recently used entries if the
-    /// count is at its limit.
-    fn enforce_count_limit(
-        &mut self,
-        cache_key: &CacheKey,
-        now: Instant,
-    ) -> Result<(), UpdateError> {
-        // Cached responses are counted in `enforce_memory_limit`.
-        if cache_key.is_read() {
-            return Ok(());
-        }
-        let is_address = cache_key.is_address();
-        let (count, max) = if is_address {
-            (self.address_entries, MAX_ADDRESS_ENTRIES)
-        } else {
-            let names = self.entries.len() - self.response_entries;
-            (names, self.shared.config.max_entries)
-        };
-        if count < max && !rare_branch("the agent cache is full") {
-            return Ok(());
-        }
-
-        // Only evicting an address entry frees capacity under the address limit.
-        let frees_capacity =
-            |key: &CacheKey| if is_address { key.is_address() } else { !key.is_read() };
-        // Evict at least enough for the new entry to fit.
-        let evict_count = (count.saturating_sub(max) + 1).max(max / EVICTION_DIVISOR);
-        for oldest in self.oldest_first(now).filter(frees_capacity).take(evict_count) {
-            self.remove(&oldest)?;
-        }
-        Ok(())
-    }
-
-    /// Evicts the least recently used entries, except `newest`, until the entries fit within their
-    /// memory limit.
-    fn enforce_memory_limit(&mut self, newest: &CacheKey, now: Instant) -> Result<(), UpdateError> {
-        if !self.is_memory_full(newest) {
-            return Ok(());
-        }
-        for cache_key in self.oldest_first(now) {
-            let shares_limit = cache_key.is_read() == newest.is_read();
-            if !shares_limit || cache_key == *newest {
-                continue;
-            }
-            self.remove(&cache_key)?;
-            if !self.is_memory_full(newest) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns whether the memory limit that applies to the entry of `cache_key` is exceeded. For
-    /// cached responses, this includes the limit on their number.
-    fn is_memory_full(&self, cache_key: &CacheKey) -> bool {
-        // Cached responses have their own limits, so that they never evict a DNS name.
-        if cache_key.is_read() {
-            self.responses.is_full()
-        } else {
-            self.reader.catalog().bytes() > self.shared.config.max_bytes
-        }
-    }
-
-    /// Returns the evictable entries, least recently used first.
-    fn oldest_first(&mut self, now: Instant) -> impl Iterator<Item = CacheKey> + use<> {
-        self.refresh_last_used(now);
-        let mut oldest: Vec<_> = self
-            .entries
-            .iter()
-            .filter(|(cache_key, _)| !is_pinned(cache_key))
-            .map(|(cache_key, entry)| (entry.last_used, cache_key.clone()))
-            .collect();
-        oldest.sort_by_key(|(last_used, _)| *last_used);
-        oldest.into_iter().map(|(_, cache_key)| cache_key)
-    }
-
-    /// Removes unused entries, but only while servers are reachable to fetch them again.
-    fn sweep(&mut self) {
-        let now = clock::now();
-        self.missing.sweep(now);
-        self.refresh_last_used(now);
-
-        // A reachable server would have answered a heartbeat within this time.
-        let max_silence = HEARTBEAT_INTERVAL + READ_TIMEOUT;
-        if self.last_response_at.is_none_or(|time| now - time > max_silence) {
-            return;
-        }
-
-        let mut unused = Vec::new();
-        for (cache_key, entry) in &self.entries {
-            let is_idle = now - entry.last_used > max_idle(cache_key);
-            if !is_pinned(cache_key) && (is_idle || rare_branch("a cached name is idle")) {
-                unused.push(cache_key.clone());
-            }
-        }
-        for cache_key in unused {
-            self.evict(&cache_key);
-        }
-    }
-
-    /// Updates `last_used` of the entries that DNS has read since the last call.
-    fn refresh_last_used(&mut self, now: Instant) {
-        let dns = self.reader.dns();
-        for (cache_key, entry) in &mut self.entries {
-            let was_used = match cache_key {
-                CacheKey::Service(name) => {
-                    // On each use, DNS sets a flag in the slot that holds the name's data;
-                    // `take_used` reads and clears the flag.
-                    let slot = dns.service(&name.folded());
-                    slot.is_some_and(|slot| slot.take_used())
-                }
-                CacheKey::Node(name) => {
-                    let slot = dns.node(&name.folded());
-                    slot.is_some_and(|slot| slot.take_used())
-                }
-                CacheKey::Address(ip) => dns.take_owner_used(*ip),
-                // Every use of a cached response arrives as a request, which updates `last_used`.
-                CacheKey::Read(_) => false,
-            };
-            if was_used {
-                entry.last_used = now;
-            }
-        }
-    }
 }
 
 /// Returns whether this is the entry of `consul`, which is pinned: it is never evicted.
@@ -789,21 +482,7 @@ fn is_pinned(cache_key: &CacheKey) -> bool {
     matches!(cache_key, CacheKey::Service(name) if name.as_str() == SERVERS_SERVICE)
 }
 
-/// Returns the time after which an unused entry of this key is removed.
-fn max_idle(cache_key: &CacheKey) -> Duration {
-    match cache_key {
-        CacheKey::Address(_) => MAX_ADDRESS_IDLE,
-        CacheKey::Read(read) if !read.is_polled => MAX_RESPONSE_IDLE,
-        _ => MAX_IDLE,
-    }
-}
-
 /// Waits for the next invalidation. Returns `None` at once if the source sends none.
 async fn next_invalidation(invalidations: Option<&mut watch::Receiver<()>>) -> Option<()> {
     invalidations?.changed().await.ok()
-}
-
-fn send_reply(reply: Reply, outcome: Result<Presence, CacheError>) {
-    // The caller may have given up.
-    drop(reply.send(outcome));
 }
