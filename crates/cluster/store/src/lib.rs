@@ -43,6 +43,7 @@ mod change;
 pub mod cluster;
 mod command;
 pub mod coordinate;
+pub mod delta;
 pub mod failover;
 pub mod history;
 mod import;
@@ -94,11 +95,15 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 pub const LATEST_KIND: u16 = 43;
 
 /// All tables at one log index. Clones share their rows.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, derive_more::Debug, Default)]
 pub struct State {
     applied: Index,
     /// Nodes, service instances and checks.
     pub catalog: Arc<catalog::Catalog>,
+    /// What has recently changed in the catalog. It is not replicated, so equal states may differ
+    /// in it.
+    #[debug(skip)]
+    pub change_log: delta::ChangeLog,
     /// Network coordinates of nodes.
     pub coordinates: coordinate::Coordinates,
     /// Keys with their values and locks.
@@ -315,13 +320,16 @@ pub enum Scope {
     Catalog(catalog::WatchKey),
     /// Rows of any [`Table`], selected by name or by name prefix.
     Names(NameScope),
+    /// Any node, and anything that determines the health of any instance.
+    #[from(skip)]
+    ChangeLog,
 }
 
 impl Scope {
     /// Returns the table number and prefix length if this scope is a prefix of names.
     fn shape(&self) -> Option<PrefixShape> {
         match self {
-            Self::Catalog(_) => None,
+            Self::Catalog(_) | Self::ChangeLog => None,
             Self::Names(names) => names.shape(),
         }
     }
@@ -359,6 +367,7 @@ impl State {
         }
         let index = match scope {
             Scope::Catalog(key) => self.catalog.index_of(key),
+            Scope::ChangeLog => self.change_log.last_index().max(Index(1)),
             // Every table except the one that the scope belongs to reports 0, so the maximum is the
             // index of that table.
             Scope::Names(names) => {
@@ -368,12 +377,19 @@ impl State {
         index.max(self.cluster.restored_at())
     }
 
+    /// Empties the change log of a state that was not built by applying commands.
+    fn restart_change_log(&mut self) {
+        let last_change = self.catalog.last_change().max(self.cluster.restored_at());
+        self.change_log = delta::ChangeLog::starting_after(last_change);
+    }
+
     /// Iterates over every [`Table`].
     fn tables(&self) -> impl Iterator<Item = &dyn AnyTable> {
         // Destructure without `..`, so that the compiler flags a new table that is missing here.
         let Self {
             applied: _,
             catalog: _,
+            change_log: _,
             coordinates,
             kv,
             sessions,
@@ -400,6 +416,7 @@ impl State {
         let Self {
             applied: _,
             catalog: _,
+            change_log: _,
             coordinates,
             kv,
             sessions,

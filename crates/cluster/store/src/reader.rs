@@ -76,7 +76,7 @@ impl Reader {
     /// out what they have to register.
     pub fn may_be_incomplete(&self, state: &State, scopes: &[Scope]) -> bool {
         let lacks_services = |scope: &Scope| match scope {
-            Scope::Catalog(WatchKey::Services | WatchKey::Checks) => true,
+            Scope::Catalog(WatchKey::Services | WatchKey::Checks) | Scope::ChangeLog => true,
             Scope::Catalog(
                 WatchKey::ServiceInstances(name)
                 | WatchKey::ServiceChecks(name)

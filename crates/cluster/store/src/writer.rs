@@ -101,7 +101,7 @@ impl Writer {
         // misses nothing, because it then loads the state that was just published.
         if !self.shared.watches.is_empty() {
             let scopes = changes.catalog.watch_keys.into_iter().map(Scope::Catalog);
-            self.wake(&old_state, scopes.collect::<HashSet<_>>());
+            self.wake(&old_state, scopes.chain([Scope::ChangeLog]).collect::<HashSet<_>>());
             self.wake_names(&changes.names);
         }
         Ok(outcomes)
@@ -130,6 +130,7 @@ impl Writer {
         }
 
         self.state = state;
+        self.state.restart_change_log();
         self.publish_replaced()
     }
 
@@ -158,6 +159,7 @@ impl Writer {
             return Err(corrupt(state.applied, what));
         }
         self.state = state;
+        self.state.restart_change_log();
         Ok(Recovery { writer: self })
     }
 
@@ -181,7 +183,14 @@ impl Writer {
         let applied = self.state.with_revision(changes, |state, changes| {
             apply_all(state, command.operations, published, changes)
         });
-        applied.map_err(|violation| corrupt(index, violation))
+        let outcome = applied.map_err(|violation| corrupt(index, violation))?;
+
+        // A rejected command has been undone, and nobody follows the changes of a partial catalog.
+        let logged = std::mem::take(&mut changes.catalog.logged);
+        if matches!(outcome, Outcome::Applied { .. }) && self.shared.dns_index.is_complete() {
+            self.state.change_log.append(self.state.latest_index(), logged);
+        }
+        Ok(outcome)
     }
 
     /// Publishes the DNS views and then the state. Returns the previously published state.

@@ -190,7 +190,7 @@ impl DnsIndex {
     }
 
     /// Returns whether this is a server's index. Only a client agent has `owners`.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.owners.is_none()
     }
 

@@ -9,6 +9,8 @@
 
 use std::sync::Arc;
 
+use herald_types::Index;
+
 use super::edit::Changes;
 use super::instance::{CheckSummary, Instance, is_same_service};
 use super::state::{Catalog, NodeEntry};
@@ -113,4 +115,14 @@ fn is_same_instance_for_dns(left: &Instance, right: &Instance) -> bool {
     is_same_service(&left.service, &right.service)
         && left.never_healthy == right.never_healthy
         && CheckSummary::from_checks(&left.checks) == CheckSummary::from_checks(&right.checks)
+}
+
+impl Catalog {
+    /// Returns the index of the last change of any node, instance or check. It scans the services.
+    pub(crate) fn last_change(&self) -> Index {
+        let tables = &self.indexes;
+        let of_tables = tables.nodes.max(tables.services).max(tables.checks);
+        // An unreachable mark changes no table's index.
+        self.services().map(|service| service.health_index).fold(of_tables, Index::max)
+    }
 }

@@ -6,6 +6,7 @@
 
 pub mod fragment;
 pub mod index;
+pub(super) mod size;
 pub(super) mod snapshot;
 pub mod state;
 
@@ -24,7 +25,6 @@ mod rdata;
 mod routing;
 mod sequence;
 mod service_view;
-mod size;
 mod slot;
 mod subset;
 mod totals;

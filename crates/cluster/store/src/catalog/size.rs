@@ -43,13 +43,13 @@ impl Registration {
 }
 
 /// Bytes of an instance that shares neither its name nor a tag with another one.
-pub(super) fn of_sole_instance(service: &Service) -> u64 {
+pub(crate) fn of_sole_instance(service: &Service) -> u64 {
     let tags = service.tags.iter().map(|tag| of_tag(tag));
     of_service(&service.name) + of_instance(service) + tags.sum::<u64>()
 }
 
 /// Bytes of a node, excluding its instances and checks.
-pub(super) fn of_node(node: &Node) -> u64 {
+pub(crate) fn of_node(node: &Node) -> u64 {
     let tagged_bytes: u64 = node
         .tagged_addresses
         .iter()
@@ -90,7 +90,7 @@ pub(super) fn of_instance(service: &Service) -> u64 {
 }
 
 /// Bytes of a check.
-pub(super) fn of_check(check: &Check) -> u64 {
+pub(crate) fn of_check(check: &Check) -> u64 {
     CHECK
         + len(check.id.as_str())
         + len(&check.name)

@@ -39,6 +39,7 @@ pub(crate) fn apply(
         Operation::Stage(upload, number, chunk) => cluster.stage(upload, number, chunk, ctx),
         Operation::Restore(upload, count) => {
             *state = restore::restored(state, upload, count, Source::Backup, published)?;
+            state.restart_change_log();
             changes.is_restore = true;
         }
         Operation::Import(upload, count, needs_empty_catalog) => {
@@ -47,6 +48,7 @@ pub(crate) fn apply(
                 return Err(ApplyError::rejected(ClusterError::Restore(reason)));
             }
             *state = restore::restored(state, upload, count, Source::Consul, published)?;
+            state.restart_change_log();
             changes.is_restore = true;
         }
         Operation::Discard => cluster.staged = Table::default(),

@@ -41,7 +41,8 @@ pub trait Stored: Sized {
 /// Encodes a struct as a record of these fields, in this order. A field marked `required` is always
 /// written. A field marked `field` has a default and may be omitted. The string literal is the
 /// error text for unknown bytes after the last field.
-macro_rules! record {
+#[macro_export]
+macro_rules! stored_record {
     ($type:ty, $trailing_error:literal { $($name:ident: $kind:ident,)* }) => {
         impl Stored for $type {
             fn encode(&self, out: &mut Encoder) {
@@ -73,7 +74,8 @@ macro_rules! stored_as {
 
 /// Encodes an enum as the number of its variant, followed by the variant's fields if it has any.
 /// The string literal is the error text for an unknown number.
-macro_rules! numbered {
+#[macro_export]
+macro_rules! stored_numbered {
     ($type:ty, $what:literal: $($number:literal = $variant:ident $(($($field:ident),*))?),*) => {
         impl Stored for $type {
             fn encode(&self, out: &mut Encoder) {
@@ -98,7 +100,8 @@ macro_rules! numbered {
     };
 }
 
-pub(crate) use {numbered, record, stored_as};
+pub(crate) use stored_as;
+pub use {stored_numbered as numbered, stored_record as record};
 
 /// A buffer that values are encoded into.
 #[derive(Debug, Default)]
@@ -134,7 +137,7 @@ impl Encoder {
     }
 
     /// Writes a record, whose fields `fill` writes.
-    pub(crate) fn record(&mut self, fill: impl FnOnce(&mut Record<'_>)) {
+    pub fn record(&mut self, fill: impl FnOnce(&mut Record<'_>)) {
         let start = self.bytes.len();
         let mut record = Record { out: self, end: start };
         fill(&mut record);
@@ -186,7 +189,7 @@ fn encode_varint(mut number: u64) -> impl ExactSizeIterator<Item = u8> {
 
 /// A record that is being written.
 #[derive(Debug)]
-pub(crate) struct Record<'a> {
+pub struct Record<'a> {
     out: &'a mut Encoder,
     /// The end of the last field that cannot be omitted.
     end: usize,
@@ -194,13 +197,13 @@ pub(crate) struct Record<'a> {
 
 impl Record<'_> {
     /// Writes a field that has no default.
-    pub(crate) fn required<T: Stored>(&mut self, value: &T) {
+    pub fn required<T: Stored>(&mut self, value: &T) {
         value.encode(self.out);
         self.end = self.out.len();
     }
 
     /// Writes a field that is omitted if it and all later fields have their defaults.
-    pub(crate) fn field<T: Stored + Default + PartialEq>(&mut self, value: &T) {
+    pub fn field<T: Stored + Default + PartialEq>(&mut self, value: &T) {
         // Write the value even if it is the default, since a later field may follow it.
         // `Encoder::record` cuts off the trailing defaults.
         value.encode(self.out);
@@ -261,7 +264,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError`].
-    pub(crate) fn record<T>(
+    pub fn record<T>(
         &mut self,
         what: &'static str,
         read: impl FnOnce(&mut Decoder<'a>) -> Result<T, StoredError>,
@@ -317,7 +320,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError`].
-    pub(crate) fn field<T: Stored + Default>(&mut self) -> Result<T, StoredError> {
+    pub fn field<T: Stored + Default>(&mut self) -> Result<T, StoredError> {
         if self.is_empty() {
             return Ok(T::default());
         }
@@ -502,6 +505,26 @@ impl<T: Stored> Stored for Box<T> {
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         T::decode(from).map(Self::new)
+    }
+}
+
+impl<T: Stored> Stored for Arc<T> {
+    fn encode(&self, out: &mut Encoder) {
+        T::encode(self, out);
+    }
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        T::decode(from).map(Self::new)
+    }
+}
+
+impl<T: Stored> Stored for Box<[T]> {
+    fn encode(&self, out: &mut Encoder) {
+        out.list(self);
+    }
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Vec::decode(from).map(Self::from)
     }
 }
 

@@ -32,7 +32,7 @@ pub enum StoredError {
 
 impl StoredError {
     /// Reports a number that only a later release knows.
-    pub(crate) fn newer(what: &'static str, number: u16) -> Self {
+    pub fn newer(what: &'static str, number: u16) -> Self {
         let number = number.into();
         Self::Newer { what, number }
     }

@@ -25,8 +25,8 @@ use herald_types::Timestamp;
 
 use super::{Command, LATEST_KIND, Operation};
 
-pub use codec::{Decoder, Encoder, Stored};
-pub(super) use codec::{Record, numbered, record, stored_as};
+pub(super) use codec::stored_as;
+pub use codec::{Decoder, Encoder, Record, Stored, numbered, record};
 pub use error::StoredError;
 
 /// The version of the command frame.

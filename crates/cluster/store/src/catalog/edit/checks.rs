@@ -160,6 +160,8 @@ impl Editor<'_> {
             self.touch_service(&instance.service.name, Affects::HEALTH)?;
             if summary_changed {
                 self.mark_dirty(&instance);
+            } else {
+                self.log_instance(&instance);
             }
         }
         Ok(())

@@ -185,6 +185,9 @@ impl Editor<'_> {
             }
             tables.services = self.index;
             self.touch_key(WatchKey::Services);
+            for instance in old.into_iter().chain(new) {
+                self.log_address(&instance.service.address);
+            }
         }
         Ok(())
     }

@@ -8,12 +8,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use herald_types::{CheckId, Index, NodeName, ServiceId, ServiceName, Timestamp};
+use herald_types::{Address, CheckId, Index, NodeName, ServiceId, ServiceName, Timestamp};
 
 use super::instance::Instance;
 use super::keys::WatchKey;
 use super::state::{Catalog, NodeEntry, ServiceEntry};
 use super::transition::Transition;
+use crate::delta::{Change, InstanceName};
 
 mod checks;
 mod instances;
@@ -40,6 +41,8 @@ pub struct Changes {
     /// The keys of the blocking queries whose results may have changed, possibly with duplicates.
     pub(crate) watch_keys: Vec<WatchKey>,
     pub(crate) dirty: DirtySet,
+    /// What the current command adds to the change log.
+    pub(crate) logged: Vec<Change>,
 }
 
 /// Identifies a service instance by its node and its ID.
@@ -128,6 +131,7 @@ impl Editor<'_> {
     fn touch_node(&mut self, name: &NodeName) {
         self.state.indexes.nodes = self.index;
         self.changes.dirty.nodes.insert(name.clone());
+        self.changes.logged.push(Change::Node(name.clone()));
         self.touch_key(WatchKey::Nodes);
         self.touch_key(WatchKey::NodeServices(name.clone()));
     }
@@ -197,8 +201,21 @@ impl Editor<'_> {
         }
     }
 
-    /// Marks the DNS view of an instance as out of date.
+    /// Records for the change log that an instance, or anything that affects its health, changed.
+    fn log_instance(&mut self, instance: &Instance) {
+        self.changes.logged.push(Change::Instance(InstanceName::of(instance)));
+    }
+
+    /// Records for the change log that a node or an instance has got or lost `address`.
+    fn log_address(&mut self, address: &Address) {
+        if let Some(ip) = address.ip() {
+            self.changes.logged.push(Change::Address(ip.to_canonical()));
+        }
+    }
+
+    /// Marks the DNS view of an instance as out of date, and logs its change.
     fn mark_dirty(&mut self, instance: &Instance) {
+        self.log_instance(instance);
         let name = instance.service.name.clone();
         let instance_key = (instance.node.clone(), instance.service.id.clone());
         self.changes.dirty.mark_service(name).insert(instance_key);

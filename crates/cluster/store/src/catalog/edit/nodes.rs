@@ -188,6 +188,7 @@ impl Editor<'_> {
         let node = Arc::clone(&entry.node);
         self.record(Transition::Node(Versions::new(before, Some(&node))));
         self.state.index_node(&node);
+        self.log_address(&node.address);
         // Remove first, or the map would keep the old spelling of the key.
         self.state.nodes.remove(&node.name);
         self.state.nodes.insert(node.name.clone(), Arc::new(entry));
@@ -197,6 +198,7 @@ impl Editor<'_> {
     /// Removes a node from the totals and from the lookup tables by ID, address and name suffix.
     fn unindex_node(&mut self, node: &Node) {
         self.state.totals.remove_node(node);
+        self.log_address(&node.address);
         if let Some(id) = node.id {
             self.state.ids.remove(&id);
         }

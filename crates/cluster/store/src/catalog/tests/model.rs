@@ -273,6 +273,7 @@ impl ModelNode {
                     show(&(&self.node, self.unreachable, service, service_checks, node_checks));
                 }
             }
+            Scope::ChangeLog => unreachable!("the model has no change log"),
             Scope::Names(names) => {
                 // The only scopes of this type in these tests are those of coordinates.
                 let scopes =
@@ -312,7 +313,7 @@ pub(super) fn keys() -> Vec<Scope> {
 /// Returns whether the entry that the key refers to exists.
 fn exists(state: &State, key: &Scope) -> bool {
     match key {
-        Scope::Catalog(Key::Nodes | Key::Services | Key::Checks) => true,
+        Scope::Catalog(Key::Nodes | Key::Services | Key::Checks) | Scope::ChangeLog => true,
         Scope::Catalog(Key::NodeServices(name) | Key::NodeChecks(name)) => {
             state.catalog.node(name).is_some()
         }
