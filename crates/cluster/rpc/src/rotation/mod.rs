@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures_util::future::select_ok;
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use herald_runtime::clock;
@@ -45,6 +46,8 @@ pub struct Rotation {
     /// Set when a server becomes unresponsive. Cleared when any server answers a ping from
     /// [`Caller::ensure_reachable`].
     maybe_partitioned: AtomicBool,
+    /// Notified when the servers or their order may have changed.
+    changed: Notify,
 }
 
 /// The servers in their current and their preferred order.
@@ -61,15 +64,19 @@ struct Order {
 impl Rotation {
     /// Updates the servers from gossip. New ones are inserted at random positions and missing ones
     /// are removed.
+    ///
+    /// A new server replaces the one in use only at the next [`Rotation::restore`]. Each agent calls
+    /// that at another time, so a server that returns gets its share of the agents gradually.
     pub fn set(&self, servers: &[SocketAddr]) {
-        let mut order = self.lock();
+        let mut order = self.lock_for_change();
         let Order { current, preferred, .. } = &mut *order;
         current.retain(|server| servers.contains(server));
         preferred.retain(|server| servers.contains(server));
+        let first_free = usize::from(!current.is_empty());
         for server in servers {
             if !preferred.contains(server) {
                 let position = rand::rng().random_range(0..=preferred.len());
-                current.insert(position, *server);
+                current.insert(position.max(first_free), *server);
                 preferred.insert(position, *server);
             }
         }
@@ -78,7 +85,7 @@ impl Rotation {
     /// Moves `servers` behind all the others, in the preferred order too, so that `restore` does
     /// not undo the move.
     pub fn move_to_back(&self, servers: &[SocketAddr]) {
-        let mut order = self.lock();
+        let mut order = self.lock_for_change();
         // `false` sorts first. The sort is stable, so both groups keep their relative order.
         order.current.sort_by_key(|server| servers.contains(server));
         order.preferred.sort_by_key(|server| servers.contains(server));
@@ -112,7 +119,7 @@ impl Rotation {
 
     /// Records a failed call: moves `server` to the back if it is still first.
     pub fn mark_failed(&self, server: SocketAddr) {
-        let order = &mut *self.lock();
+        let order = &mut *self.lock_for_change();
         // Concurrent calls report the same failure; only the first report may rotate.
         if order.current.first() == Some(&server) {
             order.current.rotate_left(1);
@@ -130,13 +137,32 @@ impl Rotation {
 
     /// Restores the preferred order. Returns whether the first server changed.
     pub fn restore(&self) -> bool {
-        let order = &mut *self.lock();
+        let order = &mut *self.lock_for_change();
         let first_changed = order.current.first() != order.preferred.first();
         order.current.clone_from(&order.preferred);
         if first_changed {
             order.first_changed = true;
         }
         first_changed
+    }
+
+    /// Waits until `condition` holds. It is tested after each change of the servers or their order.
+    pub async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
+        loop {
+            // Create the future first, or a change after the test would be missed.
+            let changed = self.changed.notified();
+            if condition(self) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Locks the order, and wakes the waiters. They see the change, because they need the lock too.
+    fn lock_for_change(&self) -> MutexGuard<'_, Order> {
+        let order = self.lock();
+        self.changed.notify_waiters();
+        order
     }
 
     /// Locks the order of the servers.

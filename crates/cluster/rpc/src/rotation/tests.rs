@@ -345,6 +345,8 @@ fn change_of_first_server_is_reported_once() {
     // With a single server, a failure cannot change which one is first.
     assert!(!rotation.take_first_changed());
 
+    // Servers that become known together start in the preferred order.
+    let rotation = Rotation::default();
     rotation.set(&servers);
     rotation.mark_failed(rotation.first().unwrap());
     assert!(rotation.take_first_changed());
@@ -352,4 +354,25 @@ fn change_of_first_server_is_reported_once() {
 
     rotation.restore();
     assert!(rotation.take_first_changed());
+}
+
+#[test]
+fn returning_server_gets_its_share_of_agents_only_when_they_rebalance() {
+    let servers = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 8300)));
+    let mut moved = 0;
+    for _ in 0..3_000 {
+        let rotation = Rotation::default();
+        rotation.set(&servers[..2]);
+        let in_use = rotation.first();
+
+        rotation.set(&servers);
+        assert_eq!(rotation.first(), in_use);
+
+        if rotation.restore() {
+            assert_eq!(rotation.first(), Some(servers[2]));
+            moved += 1;
+        }
+    }
+    // The range is more than seven standard deviations to each side.
+    assert!((800..1_200).contains(&moved), "{moved}");
 }
