@@ -41,9 +41,11 @@ mod connection;
 mod dial;
 mod drain;
 mod listener;
+mod messages;
 mod metrics;
 mod pool;
 pub mod remote_error;
+mod response_memory;
 mod retries;
 mod rotation;
 mod serve;
@@ -65,7 +67,8 @@ pub use self::archive::{Archive, Upload};
 pub use self::dial::{dial, dial_from};
 pub use self::drain::{Drain, DrainTimeouts};
 pub use self::listener::{Config, Handlers, Listener, StartError};
-pub use self::pool::{CallClass, CallError, Pool, PoolConfig};
+pub use self::messages::{MAX_AGENT_MESSAGE_BYTES, MessageReader, MessageStream, MessageWriter};
+pub use self::pool::{CallClass, CallError, Pool, PoolConfig, Subscribed};
 pub use self::retries::RetryBudget;
 pub use self::rotation::{Caller, CallerError, RotatePolicy, Rotation};
 pub use self::snapshot::{SnapshotClient, copy};
@@ -97,6 +100,10 @@ pub mod protocol {
 
 /// The only method that a caller without a certificate can reach on a port that requires one.
 pub const AUTO_ENCRYPT_SIGN: &str = "AutoEncrypt.Sign";
+
+/// The method with which a herald agent starts its subscription. After a successful response, the
+/// stream is a [`MessageStream`], on which the agent sends first.
+pub const SUBSCRIBE: &str = "Status.Subscribe";
 
 /// The start of the error for a call that exceeds a rate limit. Consul's agents respond with HTTP
 /// status 429 to an error that contains these words.
@@ -175,6 +182,12 @@ pub trait Service: Send + Sync + 'static {
     /// Called with the peer's address when an agent opens a mux or a connection for subscriptions.
     /// Nothing on that connection is served until the future completes.
     fn agent_connected(&self, _: IpAddr) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    /// Serves the stream on which a call of [`SUBSCRIBE`] has succeeded. The stream is closed when
+    /// the future completes.
+    fn subscription<'a>(&'a self, _: Call<'a>, _: MessageStream<'a>) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 

@@ -15,17 +15,20 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::task::TaskTracker;
 
-use herald_runtime::conn_limit::quota::{Quota, QuotaPool, Reservation};
+use herald_runtime::conn_limit::quota::{Quota, Reservation};
 use herald_runtime::log::in_span;
 
 use super::codec::{
     FrameError, HEADER_OVERHEAD_BYTES, MAX_HEADER_BYTES, MemoryBudget, RequestHeader,
     ResponseHeader, ValueReader,
 };
+use super::messages::{MAX_AGENT_MESSAGE_BYTES, MessageStream};
 use super::metrics::RpcMetrics;
+use super::response_memory::{UNMETERED_RESPONSE_BYTES, response_units};
 use super::span::{log_served, served_span};
 use super::{
-    BoxFuture, Call, CallResult, IoStream, RATE_LIMIT_EXCEEDED, Reply, Service, ServiceError,
+    BoxFuture, Call, CallResult, IoStream, RATE_LIMIT_EXCEEDED, Reply, SUBSCRIBE, Service,
+    ServiceError,
 };
 
 /// Maximum time from the first byte of a request to its last.
@@ -39,16 +42,6 @@ const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 const LINGER: Duration = Duration::from_secs(1);
 /// Bytes discarded at a time during that wait.
 const LINGER_BUFFER_BYTES: usize = 512;
-/// Responses up to this size do not count against the quota for response memory. They are small
-/// enough that every stream may hold one.
-const UNMETERED_RESPONSE_BYTES: usize = 4_096;
-/// The unit in which larger responses are counted, in bytes.
-const RESPONSE_QUOTA_UNIT: usize = 1_024;
-/// Maximum bytes of pending responses, across all streams.
-const MAX_RESPONSE_MEMORY: usize = 256 << 20;
-/// Maximum bytes of pending responses per peer address. A single response that is larger than this
-/// is still sent, and takes the address's whole quota.
-const MAX_RESPONSE_MEMORY_PER_PEER: usize = 64 << 20;
 /// Responses up to this size are sent in one write with their header.
 const MAX_COALESCED_BYTES: usize = 65_536;
 /// An empty msgpack map, sent as the body of an error response.
@@ -119,14 +112,6 @@ impl StreamPermit {
     fn acquire_ordinary(streams: &Quota) -> Option<Self> {
         Some(Self { _reservation: streams.try_reserve(1)?, is_reserved: false })
     }
-}
-
-/// Creates the response memory quota that all streams share.
-pub(super) fn response_quota() -> QuotaPool {
-    QuotaPool::new(
-        MAX_RESPONSE_MEMORY / RESPONSE_QUOTA_UNIT,
-        MAX_RESPONSE_MEMORY_PER_PEER / RESPONSE_QUOTA_UNIT,
-    )
 }
 
 /// A request whose header is valid.
@@ -227,9 +212,16 @@ impl CallServer {
             // A drain waits until this token is dropped. A blocking query gets none: it may last
             // for minutes, and the agent can retry it at another server.
             let _in_flight = (body.is_ok() && !is_blocking).then(|| self.in_flight.token());
+            let mut subscription = None;
             let outcome = match body {
                 Ok(body) => {
-                    self.handle(reader, &header, &body, is_blocking, context, transport).await?
+                    let outcome = self
+                        .handle(reader, &header, &body, is_blocking, context, transport)
+                        .await?;
+                    if header.method == SUBSCRIBE && outcome.is_ok() {
+                        subscription = Some(body);
+                    }
+                    outcome
                 }
                 // The header was valid, so the error can still be sent to the caller.
                 Err(error) => Err(ServiceError::BadRequest(error.to_string())),
@@ -244,8 +236,24 @@ impl CallServer {
             if must_close {
                 return Err(ServeError::BadRequest);
             }
+            if let Some(request) = subscription {
+                self.subscription(&request, reader.stream(), context).await;
+                break;
+            }
         }
         Ok(())
+    }
+
+    /// Hands the stream of a subscription to the service.
+    fn subscription<'a>(
+        &'a self,
+        request: &'a [u8],
+        stream: &'a mut impl IoStream,
+        context: &PeerContext,
+    ) -> BoxFuture<'a, ()> {
+        let mut messages = MessageStream::new(Box::new(stream), MAX_AGENT_MESSAGE_BYTES);
+        messages.writer.quota = Some(context.response_memory.clone());
+        self.service.subscription(context.call(SUBSCRIBE, request), messages)
     }
 
     /// Reads one request. An invalid body does not make this function fail: its error is returned
@@ -392,15 +400,6 @@ fn reserve_response_memory(reply: &Reply, quota: &Quota) -> Option<impl Send + u
     };
     let own_reservation = quota.try_reserve(response_units(reply.own.len()))?;
     Some((own_reservation, shared_reservation))
-}
-
-/// Returns the units of the response quota that this many bytes cost.
-fn response_units(bytes: usize) -> usize {
-    if bytes <= UNMETERED_RESPONSE_BYTES {
-        return 0;
-    }
-    // Cap the charge, or a response larger than the quota could never be sent.
-    bytes.min(MAX_RESPONSE_MEMORY_PER_PEER).div_ceil(RESPONSE_QUOTA_UNIT)
 }
 
 /// Awaits `call`, unless the connection fails first.

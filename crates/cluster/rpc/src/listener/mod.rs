@@ -26,8 +26,9 @@ use super::connection::Server;
 use super::dial::set_socket_options;
 use super::drain::Drain;
 use super::metrics::{RejectReason, RpcMetrics};
+use super::response_memory::response_quota;
 use super::serve::CallServer;
-use super::{ConnectionHandler, Service, serve, yamux};
+use super::{ConnectionHandler, Service, yamux};
 
 /// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -223,7 +224,7 @@ fn build_server(
         handshake_timeout: config.handshake_timeout.min(MAX_HANDSHAKE_TIMEOUT),
         request_memory: MemoryBudget::per_peer(MAX_REQUEST_MEMORY, MAX_REQUEST_MEMORY_PER_PEER),
         query_memory: MemoryBudget::per_peer(MAX_REQUEST_MEMORY, MAX_REQUEST_MEMORY_PER_PEER),
-        response_memory: serve::response_quota(),
+        response_memory: response_quota(),
         streams: QuotaPool::new(MAX_STREAMS, MAX_STREAMS_PER_PEER),
         reserved_streams: QuotaPool::new(RESERVED_STREAMS, RESERVED_STREAMS_PER_PEER),
         tasks: tasks.clone(),

@@ -15,6 +15,7 @@ mod config;
 mod error;
 mod mux;
 mod probe;
+mod subscribe;
 
 use std::collections::HashMap;
 use std::io;
@@ -44,6 +45,7 @@ pub use self::config::PoolConfig;
 pub use self::error::CallError;
 use self::mux::{CallStream, InFlightGuard, Mux};
 use self::probe::Probe;
+pub use self::subscribe::Subscribed;
 use super::codec::MemoryBudget;
 use super::dial::{self, dial_from};
 use super::snapshot::SnapshotClient;

@@ -169,17 +169,17 @@ impl Mux {
 }
 
 /// Counts a call as in flight until this guard is dropped.
-pub(super) struct InFlightGuard<'a>(&'a Mux);
+pub(super) struct InFlightGuard(Arc<Mux>);
 
-impl<'a> InFlightGuard<'a> {
+impl InFlightGuard {
     /// Records the start of a call.
-    pub(super) fn new(mux: &'a Mux) -> Self {
+    pub(super) fn new(mux: &Arc<Mux>) -> Self {
         mux.state.lock().in_flight += 1;
-        Self(mux)
+        Self(Arc::clone(mux))
     }
 }
 
-impl Drop for InFlightGuard<'_> {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.in_flight -= 1;
