@@ -76,8 +76,13 @@ pub struct Digest([u8; 32]);
 impl Digest {
     /// Hashes a secret.
     pub fn of(secret: &str) -> Self {
+        Self::of_bytes(secret.as_bytes())
+    }
+
+    /// Hashes any bytes.
+    pub fn of_bytes(input: &[u8]) -> Self {
         let mut bytes = [0; 32];
-        bytes.copy_from_slice(digest(&SHA256, secret.as_bytes()).as_ref());
+        bytes.copy_from_slice(digest(&SHA256, input).as_ref());
         Self(bytes)
     }
 
