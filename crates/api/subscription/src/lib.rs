@@ -23,8 +23,12 @@
 //! - A server queues no changes. A slow agent gets fewer and larger batches, and delays nobody.
 
 mod client;
+#[cfg(any(test, feature = "test-support"))]
+pub mod fixture;
 pub mod protocol;
 mod server;
+#[cfg(test)]
+mod tests;
 
 pub use self::client::{
     Batch, Channel, ConnectError, Connector, Event, Interruption, Subscription,
