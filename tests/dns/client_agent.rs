@@ -282,10 +282,10 @@ async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
     assert!(nxdomain_count > flood_size, "{nxdomain_count}");
 
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
-    // The negative cache (`herald_views_missing`) stays within its limit of 4,096 names, and the
+    // The negative cache (`herald_views_missing`) stays within its limit of 3,072 names, and the
     // flood added no cached copies of catalog data (`herald_views`). The space after `herald_views`
     // keeps it from matching metrics with longer names.
-    assert!(pair.metric("herald_views_missing").await <= 4_096.0);
+    assert!(pair.metric("herald_views_missing").await <= 3_072.0);
     assert!(pair.metric("herald_views ").await < 10.0);
     pair.stop().await;
 }

@@ -31,7 +31,7 @@ const IGNORED_KEYS: &[(&str, &[&str])] = &[
     ("addresses", &["grpc", "grpc_tls"]),
     ("autopilot", &["disable_upgrade_migration", "redundancy_zone_tag", "upgrade_version_tag"]),
     ("connect", &["ca_config", "ca_provider", "test_ca_leaf_root_change_spread"]),
-    // DNS always answers from memory, which blocking queries keep current.
+    // DNS always answers from memory, which the servers keep current.
     ("dns_config", &["cache_max_age", "prefer_namespace", "use_cache"]),
     ("http_config", &["use_cache"]),
     ("limits", &["rpc_client_timeout", "rpc_max_burst", "rpc_rate"]),

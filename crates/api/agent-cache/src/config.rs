@@ -4,18 +4,13 @@ use std::time::Duration;
 
 use smart_default::SmartDefault;
 
-/// Maximum number of concurrent blocking queries for DNS names. It is below the number of blocking
-/// queries that the RPC pool allows, so that the entry of the `consul` service, which serves as the
-/// heartbeat, can always be read.
-pub(super) const MAX_BLOCKING_QUERIES: usize = 1_000;
-
 /// The limits whose values differ between the cache of the local datacenter and that of a remote
 /// one. The defaults are for the local datacenter.
 #[derive(Clone, Copy, Debug, SmartDefault)]
 #[expect(clippy::struct_field_names, reason = "every field is a limit")]
 pub(super) struct Config {
     /// Maximum number of entries of DNS names.
-    #[default(8_192)]
+    #[default(32_768)]
     pub(super) max_entries: usize,
     /// Maximum size of the cached catalog, in bytes. The newest entry is retained whatever its
     /// size. The responses to `?cached` reads have a separate limit.
@@ -36,7 +31,7 @@ impl Config {
     /// does not notify the cache when that datacenter fails or recovers.
     pub(super) fn remote() -> Self {
         Self {
-            max_entries: MAX_BLOCKING_QUERIES,
+            max_entries: 1_000,
             max_bytes: 64 * 1024 * 1024,
             max_heartbeat_backoff: Duration::from_secs(1),
             max_backoff: Duration::from_secs(5),

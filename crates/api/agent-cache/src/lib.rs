@@ -4,25 +4,27 @@
 //! the servers once and then kept up to date, so that later queries are answered from memory.
 //!
 //! The entries together form a local, partial copy of the catalog, whose single `Writer` this crate
-//! owns. The first request for a name causes one stale read, which all concurrent callers share. A
-//! name that exists becomes an entry. A blocking query keeps the entry up to date (see the submodule
-//! `watcher`) until the entry has been unused for ten minutes. A name that does not exist is
-//! remembered for one second (see `NegativeCache`). One task (see `task`) makes all these
-//! decisions, and the submodule `catalog` merges the servers' updates into the local copy.
+//! owns. The first request for a name adds it to the agent's subscription, which keeps it up to
+//! date, whether it exists or not, until it has been unused for ten minutes. One task (see `task`)
+//! makes all these decisions, and the submodule `catalog` merges the servers' updates into the
+//! local copy.
 //!
-//! The entry of the `consul` service always exists, and its heartbeats (see `heartbeat`) show
-//! whether servers are reachable. The response to a `?cached` read is also an entry (see
-//! `ForwardedResponses`). The submodule `failovers` caches the list of services that fail over to other
-//! datacenters.
+//! Consul's servers have no subscriptions, and a client agent has none in other datacenters. A name
+//! is then read once, and followed with a blocking query (see `watcher`) if it exists. One that
+//! does not is remembered for a second (see `NegativeCache`).
+//!
+//! The entry of the `consul` service always exists. The response to a `?cached` read is also an
+//! entry (see `ForwardedResponses`). The submodule `failovers` caches the list of services that fail
+//! over to other datacenters.
 //!
 //! **Invariant**: a name that is not cached is reported missing only after a server has said so.
 //!
 //! **Invariant**: the number of entries is bounded. At the limit, the least recently used entries are
-//! evicted, except that of `consul`. A request for a name that does not exist never evicts an entry,
-//! unless it is made through `AgentCache::watch`.
+//! evicted, except that of `consul`. A request for a name that does not exist never evicts one that
+//! does, unless it is made through `AgentCache::watch`.
 //!
 //! **Invariant**: `?cached` reads have limits of their own. They never evict a DNS name, and never
-//! use up the fetches or the blocking queries that DNS names need.
+//! use up the fetches that DNS names need.
 //!
 //! **Invariant**: while no server is reachable, no entry expires for being unused.
 
@@ -32,7 +34,6 @@ mod config;
 mod error;
 mod failovers;
 mod fetch_limiter;
-mod heartbeat;
 mod key;
 mod servers;
 mod shared;
@@ -125,7 +126,7 @@ impl AgentCache {
         let cache = Self {
             requests,
             wakeup: cache_task.shared.wakeup.clone(),
-            count: Arc::clone(&cache_task.shared.entry_count),
+            count: Arc::clone(&cache_task.entry_count),
             absent: cache_task.absent.clone(),
             responses: cache_task.responses.clone(),
         };
@@ -133,7 +134,8 @@ impl AgentCache {
         cache
     }
 
-    /// Returns the number of entries, including that of `consul`.
+    /// Returns the number of entries, including that of `consul`, but not those of names that were
+    /// merely looked up in vain.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }

@@ -12,11 +12,11 @@ use herald_api::wire::{
     DatacenterRequest, NodeRequest, QueryMeta, ResponseRows, ServiceRequest, decode, encode,
     read_response,
 };
-use herald_api::{CacheClient, MAX_LAST_CONTACT, MethodError, Read as _, ReadMeta};
-use herald_rpc::BoxFuture;
+use herald_api::{CacheClient, MethodError, Read as _, ReadMeta};
 use herald_store::catalog::Catalog;
 use herald_store::catalog::fragment::Fragment;
 use herald_store::catalog::state::AddressOwner;
+use herald_subscription::Channel;
 use herald_types::{Consistency, Index, NodeName, RequestContext, ServiceName};
 
 use super::key::CacheKey;
@@ -52,13 +52,12 @@ impl CacheSource for ServerSource {
         self.0.take_server_changed()
     }
 
-    fn heartbeat(
-        &self,
-        index: Index,
-        wait: Duration,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Option<EntryUpdate>> {
-        Box::pin(async move { self.0.heartbeat(index, wait, timeout).await.map(empty_update) })
+    fn channel(&self) -> Option<Channel> {
+        self.0.channel(self.0.own_context().token)
+    }
+
+    fn translates_to_wan(&self) -> bool {
+        self.0.should_translate(&self.0.own_context())
     }
 }
 
@@ -222,8 +221,7 @@ fn empty_update(meta: ReadMeta) -> EntryUpdate {
     EntryUpdate {
         index: meta.index,
         last_contact: meta.last_contact,
-        // A server may still name a leader that it has not heard from for a long time.
-        has_leader: meta.known_leader && meta.last_contact <= MAX_LAST_CONTACT,
+        has_leader: meta.has_leader(),
         content: None,
     }
 }

@@ -1,12 +1,11 @@
 //! The settings and channels that the cache task shares with its watchers. An entry is an agent's
 //! cached copy of one name or API response. The cache task manages all entries, and each entry
-//! has a watcher task that keeps it up to date.
+//! that is not on the subscription has a watcher task that keeps it up to date.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 use herald_api::MethodError;
 
@@ -18,10 +17,6 @@ use super::source::{CacheSource, EntryUpdate};
 /// which an entry accepts the lower index. A lagging server causes an occasional regression; servers
 /// whose indexes were reset cause one with every response.
 pub(super) const MAX_REGRESSIONS: u8 = 3;
-
-/// How long a read of the `consul` service blocks. It is well below the age at which a DNS answer
-/// counts as stale.
-pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout of a read that updates an entry, on top of the time for which it may block.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,10 +38,6 @@ pub(super) struct Shared {
     pub(super) source: Arc<dyn CacheSource>,
     pub(super) config: Config,
     pub(super) reports: mpsc::Sender<ReadReport>,
-    /// Permits for blocking queries.
-    pub(super) permits: Arc<Semaphore>,
-    /// The current number of entries.
-    pub(super) entry_count: Arc<AtomicUsize>,
     /// Makes all watchers read again soon, because the server to use may have changed.
     pub(super) wakeup: watch::Sender<()>,
 }
@@ -66,6 +57,4 @@ pub(super) enum ReadReport {
         /// `None` if nothing has changed.
         update: Option<EntryUpdate>,
     },
-    /// A server has responded. Holds the time since that server last heard from the leader.
-    Contact(Duration),
 }

@@ -11,6 +11,8 @@ use herald_api::MethodError;
 use herald_rpc::BoxFuture;
 use herald_store::catalog::Catalog;
 use herald_store::catalog::state::AddressOwner;
+use herald_store::delta::InstanceName;
+use herald_subscription::Channel;
 use herald_types::{Consistency, Index, Node};
 
 use super::key::CacheKey;
@@ -51,6 +53,8 @@ pub(crate) struct EntryUpdate {
 pub(crate) enum EntryContent {
     /// All instances of a service, with their nodes and the checks that determine their health.
     Service(Box<Catalog>),
+    /// The instances of a service that have changed, and those that are gone.
+    Delta(Box<Catalog>, Vec<InstanceName>),
     /// A node.
     Node(Arc<Node>),
     /// The owner of an address.
@@ -84,13 +88,11 @@ pub(crate) trait CacheSource: Send + Sync + 'static {
     /// Returns whether calls have moved to another server since this was last called.
     fn take_server_changed(&self) -> bool;
 
-    /// Waits up to `wait` until the Raft index of the `consul` service exceeds `index`, or the
-    /// server has no leader. Returns an update without content. Returns `None` if the call fails,
-    /// if it takes `timeout` longer than `wait`, or if the servers do not support heartbeats.
-    fn heartbeat(
-        &self,
-        index: Index,
-        wait: Duration,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Option<EntryUpdate>>;
+    /// Adds a channel with the DNS token to the agent's subscription, if it can have one.
+    fn channel(&self) -> Option<Channel>;
+
+    /// Returns whether nodes and instances are to be stored with their WAN addresses.
+    fn translates_to_wan(&self) -> bool {
+        false
+    }
 }

@@ -1,8 +1,6 @@
 //! Keeps one entry (a cached copy of a service, node, address owner or API response) up to date with
-//! a loop of blocking queries.
+//! a loop of blocking queries. Names need this only where there is no subscription.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -10,19 +8,16 @@ use tokio::sync::watch;
 
 use herald_api::MIN_READ_INTERVAL;
 use herald_runtime::retry::Backoff;
+use herald_subscription::protocol::HEARTBEAT_INTERVAL;
 use herald_types::{Consistency, Index};
 
-use super::config::{Config, MAX_BLOCKING_QUERIES};
-use super::heartbeat;
+use super::config::Config;
 use super::key::CacheKey;
-use super::shared::{HEARTBEAT_INTERVAL, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport, Shared};
+use super::shared::{MAX_REGRESSIONS, READ_TIMEOUT, ReadReport, Shared};
 use super::source::{EntryUpdate, ReadOptions};
 
-/// How long each query waits for a change, while there are at most `MAX_BLOCKING_QUERIES` entries.
+/// How long each query waits for a change.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// If there are more than `MAX_BLOCKING_QUERIES` entries, they take turns, and each gets one query
-/// within this time.
-const ROUND_TIME: Duration = Duration::from_secs(20);
 /// Minimum delay before the next read after a regression: a response whose Raft index is lower than
 /// that of the cached data.
 const REGRESSION_DELAY: Duration = Duration::from_secs(3);
@@ -33,18 +28,6 @@ const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum delay between a wake-up and the next read, so that the entries do not all read at once. A
 /// wake-up is a signal to all watchers that the server to use may have changed.
 const WAKEUP_JITTER: Duration = Duration::from_millis(500);
-
-/// Returns how long each blocking query waits. Each query holds one of `MAX_BLOCKING_QUERIES`
-/// permits. If there are more `entries` than permits, the wait is shortened, so that every entry gets
-/// a turn.
-fn wait_time(entries: usize) -> Duration {
-    if entries <= MAX_BLOCKING_QUERIES {
-        return MAX_WAIT;
-    }
-    let permits = u32::try_from(MAX_BLOCKING_QUERIES).unwrap_or(u32::MAX);
-    let entries = u32::try_from(entries).unwrap_or(u32::MAX);
-    MAX_WAIT.min(ROUND_TIME * permits / entries.max(1))
-}
 
 /// Returns the exponential backoff after consecutive `failures`, with jitter. `is_heartbeat` says
 /// whether the entry is that of `consul`, which has a lower maximum.
@@ -87,9 +70,9 @@ impl EntryWatcher {
         let mut wakeup = self.shared.wakeup.subscribe();
         let mut failures = 0_u32;
         loop {
-            // Sleep before the first poll too, because the initial fetch has just read the entry.
-            // After a failure, the backoff replaces this delay.
-            if self.key.is_polled() && failures == 0 {
+            // Sleep before the first poll too, if a fetch has just read the entry. After a failure,
+            // the backoff replaces this delay.
+            if self.key.is_polled() && failures == 0 && self.index > Index::ZERO {
                 tokio::time::sleep(jittered(POLL_INTERVAL)).await;
             }
 
@@ -116,16 +99,6 @@ impl EntryWatcher {
 
     /// Performs one read and reports the result to the cache task.
     async fn read(&mut self, wakeup: &mut watch::Receiver<()>) -> Outcome {
-        let permits = Arc::clone(&self.shared.permits);
-        // The entry of `consul` needs no permit, so that other entries cannot starve it. The
-        // entries of `?cached` reads need none either, so that they cannot make DNS names wait. The
-        // number of those entries has its own limit.
-        let _permit = if self.is_heartbeat || self.key.is_read() {
-            None
-        } else {
-            permits.acquire().await.ok()
-        };
-
         let options = self.read_options();
         let interrupted = async {
             // `shared` holds the sender, so this cannot fail.
@@ -170,11 +143,7 @@ impl EntryWatcher {
         // If the last response had an older index, the servers' indexes may have been reset, and
         // may never reach this entry's index again. So read with index zero, which does not block.
         let index = if self.regressions > 0 { Index::ZERO } else { self.index };
-        let wait = if self.is_heartbeat {
-            HEARTBEAT_INTERVAL
-        } else {
-            wait_time(self.shared.entry_count.load(Ordering::Relaxed))
-        };
+        let wait = if self.is_heartbeat { HEARTBEAT_INTERVAL } else { MAX_WAIT };
         ReadOptions {
             consistency: Consistency::Stale,
             index,
@@ -204,9 +173,10 @@ impl EntryWatcher {
             return;
         }
         tokio::time::sleep(MIN_READ_INTERVAL).await;
-        // Once the data is current, cheap heartbeats replace full reads until it changes.
-        if self.is_heartbeat {
-            heartbeat::run_until_change(&self.shared, self.index).await;
+        if self.is_heartbeat && self.shared.source.take_server_changed() {
+            // Wake the other watchers, so that their blocking queries move to the new server too.
+            // The heartbeat now goes to that server, and says nothing about the previous one.
+            self.shared.wakeup.send_replace(());
         }
     }
 
@@ -233,15 +203,6 @@ fn jittered(time: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn wait_shrinks_when_entries_exceed_permits() {
-        assert_eq!(wait_time(1), MAX_WAIT);
-        assert_eq!(wait_time(1_000), MAX_WAIT);
-        // Two entries share each permit, so each gets half of `ROUND_TIME`.
-        assert_eq!(wait_time(2_000), Duration::from_secs(10));
-        assert!(wait_time(8_192) * 8_192 / 1_000 <= ROUND_TIME);
-    }
 
     #[test]
     fn backoff_grows_up_to_its_limit() {

@@ -128,6 +128,24 @@ impl Api {
         }
     }
 
+    /// Waits until the caller's token certainly no longer resolves to `permissions`.
+    pub async fn permissions_replaced(&self, context: &RequestContext, permissions: &Permissions) {
+        loop {
+            // Some tokens can only be polled, so this wait may end without a change. Resolve the
+            // token again to find out.
+            self.permissions_changed(context, permissions).await;
+            // `authorize` would first try to catch up, while a deleted token still receives changes.
+            let is_deleted = |server: &Server| server.resolve(context).is_err();
+            if permissions.is_watched && self.server().is_ok_and(is_deleted) {
+                return;
+            }
+            let resolved = Box::pin(self.authorize(context, &[])).await;
+            if !resolved.is_ok_and(|current| current.fingerprint == permissions.fingerprint) {
+                return;
+            }
+        }
+    }
+
     /// Waits until what was refused to `token` may be allowed: after a restore, or a change of that
     /// token or of any policy or role.
     pub async fn access_changed(&self, mut token: Option<TokenSecret>) {

@@ -81,8 +81,8 @@ impl Api {
         // Wait concurrently, so that one slow server does not use up the others' deadline.
         let outcomes = join_all(waits).await;
 
-        // A client agent answers DNS queries from a cached copy of the service, and pauses for
-        // `MIN_READ_INTERVAL` between two refreshes of that copy. Wait for that pause too, so that
+        // A client agent answers DNS queries from a cached copy of the service, whose updates are
+        // at most `MIN_READ_INTERVAL` apart while it changes. Wait for that time too, so that
         // the DNS answers of client agents also reflect the change.
         sleep_until(deadline.min(clock::now() + 2 * MIN_READ_INTERVAL)).await;
         outcomes.into_iter().partition_map(|outcome| outcome)

@@ -77,7 +77,7 @@ pub use self::config::{Config, Limits};
 pub use self::encoding::{Cacheable, ReadMeta, ResponseCache, encode_limiter};
 pub use self::error::{MethodError, QueryLookupError, RemoteError};
 pub use self::event::broadcast_error_message;
-pub use self::forward::{CacheClient, CatalogSubset, MAX_LAST_CONTACT, Servers};
+pub use self::forward::{CacheClient, CatalogSubset, Servers};
 pub use self::keyring::{
     KeyQueryOptions, MAX_RELAY_FACTOR, PoolKeys, RelayFactorError, keyring_errors,
 };
@@ -96,6 +96,7 @@ pub use herald_filter as filter;
 pub use herald_raft::ProposeError;
 pub use herald_rpc::Archive;
 pub use herald_store::capacity::{Capacity, TableBudget, TableFullError};
+pub use herald_subscription::protocol::MAX_LAST_CONTACT;
 pub use herald_wire as wire;
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! Resolves tokens through servers, with the three calls that Consul's client agents use: for the
 //! token, its roles and its policies.
 //!
-//! A client agent keeps a blocking query open for each token in use. herald's servers answer it as
-//! soon as the token or any policy changes. Consul's servers do not answer it when a policy
+//! A client agent has a channel on its subscription for each token in use, and sends nothing while
+//! that confirms the token. At other times it keeps a blocking query open. herald's servers answer
+//! that as soon as the token or any policy changes. Consul's servers do not answer it when a policy
 //! changes, so the query also ends after `acl.token_ttl`.
 //!
 //! **Invariant**: an answer about a token replaces one with a higher index only if it comes from
@@ -15,11 +16,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use herald_acl::object::{ANONYMOUS_SECRET, Digest, Policy, Role, Token};
 use herald_acl::{AccessDenied, DownPolicy, Permissions, TokenKind};
 use herald_runtime::clock;
+use herald_subscription::protocol::fingerprint;
+use herald_subscription::{Channel, Event};
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 use crate::error::MethodError;
@@ -226,19 +229,54 @@ impl TokenWatches {
                     .get(&digest)
                     .is_some_and(|watched| watched.last_used.elapsed() < MAX_IDLE)
             };
-            follow(&forwarder, context, index, &status, is_used).await;
+            let (confirmations, confirmed) = watch::channel(None);
+            let channel = forwarder.channel(context.token.clone());
+            let ttl = forwarder.config.access.config.token_ttl;
+            tokio::select! {
+                () = follow(&forwarder, context, index, &status, confirmed, is_used) => {}
+                () = report_confirmations(channel, ttl, confirmations) => {}
+            }
             all_watches.lock().remove(&digest);
         });
         permissions
     }
 }
 
+/// Publishes the fingerprint that a token has at a server with a leader, or `None` while its
+/// channel cannot tell. Never returns.
+async fn report_confirmations(
+    channel: Option<Channel>,
+    ttl: Duration,
+    confirmations: watch::Sender<Option<u128>>,
+) {
+    let Some(mut channel) = channel else {
+        return std::future::pending().await;
+    };
+    // A silent server is noticed as soon as a blocking query would notice it.
+    channel.set_heartbeat_interval(ttl);
+    let mut granted = None;
+    loop {
+        let confirmed = match channel.next().await {
+            Event::Opened { fingerprint, .. } => {
+                granted = Some(fingerprint);
+                None
+            }
+            Event::Batch(batch) if batch.contact.has_leader => granted,
+            Event::Batch(_) | Event::Interrupted(_) => None,
+        };
+        confirmations
+            .send_if_modified(|current| std::mem::replace(current, confirmed) != confirmed);
+    }
+}
+
 /// Keeps `status` up to date, starting after `newest_index`, until the token is gone or unused.
+/// `confirmed` is what [`report_confirmations`] publishes.
 async fn follow(
     servers: &Forwarder,
     mut context: RequestContext,
     mut newest_index: Index,
     status: &watch::Sender<Status>,
+    mut confirmed: watch::Receiver<Option<u128>>,
     is_used: impl Fn() -> bool,
 ) {
     let ttl = servers.config.access.config.token_ttl;
@@ -251,7 +289,21 @@ async fn follow(
     // the servers are down (`context.index` is `None`), because a token that is no longer watched
     // could not be resolved again.
     while is_used() || status.receiver_count() > 0 || context.index.is_none() {
-        match fetch_newer(servers, &context, newest_index).await {
+        let known = Some(fingerprint(&status.borrow().permissions));
+        let is_healthy = context.index.is_some();
+        if is_healthy && *confirmed.borrow_and_update() == known {
+            if timeout(MAX_IDLE, confirmed.changed()).await.is_ok() {
+                // The token may have expired, or the server may be silent. A blocking query would
+                // take another TTL to show that.
+                context.index = None;
+            }
+            continue;
+        }
+        let fetched = tokio::select! {
+            fetched = fetch_newer(servers, &context, newest_index) => fetched,
+            _ = confirmed.wait_for(|current| *current == known), if is_healthy => continue,
+        };
+        match fetched {
             Ok((mut permissions, index)) => {
                 newest_index = index;
                 context.index = Some(index);

@@ -76,6 +76,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use ring::hmac;
 use tokio::sync::watch;
 
 use herald_rpc::ConnectionHandler;
@@ -261,6 +262,14 @@ impl Raft {
     /// Returns whether the log is waiting for space on the disk.
     pub fn is_disk_full(&self) -> bool {
         *self.node.core.log_status.borrow() == log_store::LogStatus::DiskFull
+    }
+
+    /// Returns a hash of the cluster's ID, or `None` if this server has no cluster yet. Unlike the
+    /// ID, it is no secret. It changes with a recovery, which may lose entries of the log.
+    pub fn cluster_fingerprint(&self) -> Option<u64> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.node.log.cluster_id()?.to_be_bytes());
+        let tag = hmac::sign(&key, b"herald cluster fingerprint");
+        tag.as_ref().first_chunk().copied().map(u64::from_be_bytes)
     }
 
     /// Returns the proofs of the latest recoveries that have led to this server's cluster.

@@ -29,14 +29,14 @@ pub enum Presence {
     Missing,
 }
 
-/// The names that do not exist, but that the agent keeps watching with a blocking query. Unlike the
+/// The names that do not exist, but that the agent keeps watching for DNS failover. Unlike the
 /// entries of a negative cache, they have no TTL. DNS workers read the set without a lock.
 #[derive(Clone, Debug, Default)]
 pub struct AbsentNames(Arc<ArcSwap<imbl::HashSet<CatalogKey>>>);
 
 impl AbsentNames {
-    /// Returns whether the name is known not to exist. The answer is as current as the latest
-    /// response to the name's blocking query.
+    /// Returns whether the name is known not to exist. The answer is as current as the cached
+    /// names that do.
     pub fn contains(&self, key: &CatalogKey) -> bool {
         self.0.load().contains(key)
     }

@@ -221,19 +221,7 @@ fn watch_permissions(
         return Box::pin(std::future::pending());
     }
     let api = server.api.clone();
-    Box::pin(async move {
-        loop {
-            // Some tokens can only be polled, so this wait may end without a change. Resolve the
-            // token again to find out.
-            api.permissions_changed(&context, &permissions).await;
-            let resolved = Box::pin(api.authorize(&context, &[])).await;
-            let is_unchanged =
-                resolved.is_ok_and(|current| current.fingerprint == permissions.fingerprint);
-            if !is_unchanged {
-                return;
-            }
-        }
-    })
+    Box::pin(async move { api.permissions_replaced(&context, &permissions).await })
 }
 
 impl Subscriber {

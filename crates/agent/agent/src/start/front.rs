@@ -15,8 +15,8 @@ use herald_runtime::rate_limit::RequestLimiter;
 use super::core::Core;
 use super::management::Management;
 use crate::StartError;
-use crate::request_limits::LimitedService;
 use crate::security::{agent_ca, enrolment};
+use crate::server_port::{LimitedService, Subscriptions};
 
 /// Builds the handlers of the RPC server, and starts to sign or request the certificates of
 /// `auto_encrypt`.
@@ -34,6 +34,9 @@ pub(super) fn rpc_handlers(core: &Core<'_>, limiter: &Arc<RequestLimiter>) -> rp
             raft: core.raft.clone(),
             wan: core.membership.wan.clone(),
             readiness: core.readiness.clone(),
+            subscriptions: core.raft.as_ref().map(|raft| {
+                Subscriptions::start(&core.api, &core.reader, raft, core.metrics, &layers.front)
+            }),
         }),
         raft: core.raft.as_ref().map(Raft::handler),
         enrolment: enrolment::handler(config, &core.api),

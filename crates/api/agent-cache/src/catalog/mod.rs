@@ -18,9 +18,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use herald_store::catalog::fragment::FragmentError;
 use herald_store::catalog::{
     Catalog, Deregistration, Instance, NodeEntry, Operation, Registration,
 };
+use herald_store::delta::InstanceName;
 use herald_store::{Command, CorruptState, Outcome, StoreError, Writer};
 use herald_types::{Check, CheckId, Index, Node, NodeName, ServiceId, ServiceName, Status};
 
@@ -30,6 +32,12 @@ pub(super) enum UpdateError {
     /// The catalog rejected part of the update.
     #[error(transparent)]
     Rejected(#[from] StoreError),
+    /// The update is about a node although the name is a service's, or the like.
+    #[error("the update is for another kind of name")]
+    WrongKind,
+    /// The update has too many instances.
+    #[error(transparent)]
+    TooLarge(#[from] FragmentError),
     /// An invariant of the catalog is broken.
     #[error(transparent)]
     Corrupt(#[from] CorruptState),
@@ -83,6 +91,28 @@ impl PartialCatalog {
         update: &Catalog,
         index: Index,
     ) -> Result<(), UpdateError> {
+        let mut removed = Vec::new();
+        for instance in instances_of(&self.writer.catalog(), name) {
+            let cached = InstanceName::of(instance);
+            if !has_instance(update, &cached) {
+                removed.push(cached);
+            }
+        }
+        self.change_service(name, update, &removed, index)
+    }
+
+    /// Stores the `changed` instances of a service, and drops the `removed` ones. The time that
+    /// this takes does not depend on the other instances.
+    ///
+    /// # Errors
+    /// [`UpdateError`].
+    pub(super) fn change_service(
+        &mut self,
+        name: &ServiceName,
+        changed: &Catalog,
+        removed: &[InstanceName],
+        index: Index,
+    ) -> Result<(), UpdateError> {
         let old_catalog = self.writer.catalog();
         let mut diff = ServiceDiff {
             cache: self,
@@ -92,7 +122,8 @@ impl PartialCatalog {
             operations: Vec::new(),
             node_indexes: BTreeMap::new(),
         };
-        diff.replace(update);
+        diff.put_instances(changed);
+        diff.remove_instances(removed, changed);
         let ServiceDiff { operations, node_indexes, .. } = diff;
         self.apply(operations)?;
 
@@ -100,7 +131,7 @@ impl PartialCatalog {
         // nothing.
         self.nodes.extend(node_indexes);
         self.services.insert(name.clone(), index);
-        self.forget_nodes(&old_catalog, name);
+        self.forget_nodes(removed);
         Ok(())
     }
 
@@ -179,10 +210,10 @@ impl PartialCatalog {
         }
     }
 
-    /// Forgets the indexes of a service's former nodes that are no longer in the catalog.
-    fn forget_nodes(&mut self, old_catalog: &Catalog, name: &ServiceName) {
+    /// Forgets the indexes of the nodes that have left the catalog with the `removed` instances.
+    fn forget_nodes(&mut self, removed: &[InstanceName]) {
         let new_catalog = self.writer.catalog();
-        for instance in instances_of(old_catalog, name) {
+        for instance in removed {
             if new_catalog.node(&instance.node).is_none() {
                 self.nodes.remove(&instance.node);
             }
@@ -201,8 +232,8 @@ impl PartialCatalog {
 }
 
 impl ServiceDiff<'_> {
-    /// Adds the operations that turn the cached service into the updated one.
-    fn replace(&mut self, update: &Catalog) {
+    /// Adds the operations that store the instances of `update`.
+    fn put_instances(&mut self, update: &Catalog) {
         let mut instances_by_node: BTreeMap<&NodeName, Vec<&Instance>> = BTreeMap::new();
         for instance in instances_of(update, self.name) {
             instances_by_node.entry(&instance.node).or_default().push(instance);
@@ -217,7 +248,6 @@ impl ServiceDiff<'_> {
                 self.put_instance(updated_node, instance);
             }
         }
-        self.remove_missing(update, &instances_by_node);
     }
 
     /// Updates the node and its own checks, unless newer versions are cached.
@@ -283,10 +313,10 @@ impl ServiceDiff<'_> {
             if cached_service == self.name && cached.is_same(instance) && has_same_history {
                 return;
             }
-            // `never_healthy` has become true, so the cached instance has been replaced by a new
-            // one with the same ID. Remove the cached one, so that the new one does not inherit its
-            // history.
-            if instance.never_healthy && !cached.never_healthy {
+            // A catalog derives `never_healthy` from an instance's history. Unless only the checks of
+            // a once healthy instance change, start without a history.
+            if instance.never_healthy || cached.never_healthy || cached.service != instance.service
+            {
                 let id = instance.service.id.clone();
                 self.remove(Deregistration::Service(instance.node.clone(), id));
             }
@@ -312,6 +342,13 @@ impl ServiceDiff<'_> {
             service: Some((*instance.service).clone()),
             ..register_node(&updated_node.node, checks)
         };
+
+        // Only an instance whose checks are all new counts as never healthy.
+        if instance.never_healthy {
+            for check in &registration.checks {
+                self.remove(Deregistration::Check(instance.node.clone(), check.id.clone()));
+            }
+        }
 
         // Make the cached `never_healthy` match the servers'. A catalog derives that flag from the
         // changes that it sees, and this catalog may have missed the time when the instance was
@@ -351,30 +388,22 @@ impl ServiceDiff<'_> {
         owner_index > self.index
     }
 
-    /// Removes the instances missing from the update, and the nodes that no entry needs afterwards.
-    /// `instances_by_node` holds the update's instances by node.
-    fn remove_missing(
-        &mut self,
-        update: &Catalog,
-        instances_by_node: &BTreeMap<&NodeName, Vec<&Instance>>,
-    ) {
+    /// Removes instances, and the nodes that no entry needs afterwards. `changed` holds the
+    /// instances that the same update stores.
+    fn remove_instances(&mut self, instances: &[InstanceName], changed: &Catalog) {
         let mut removed: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
-        for instance in instances_of(self.before, self.name) {
-            let updated_node = update.node(&instance.node);
-            let updated = updated_node.and_then(|node| node.instance(&instance.service.id));
-            if updated.is_none_or(|updated| updated.service.name != *self.name) {
-                let ids = removed.entry(&instance.node).or_default();
-                ids.insert(&instance.service.id);
-            }
+        // An instance may never have been cached, or its ID may belong to another service by now.
+        for instance in instances.iter().filter(|instance| has_instance(self.before, instance)) {
+            removed.entry(&instance.node).or_default().insert(&instance.id);
         }
 
         for (node, ids) in removed {
             let cached_node = self.before.node(node);
             let has_entry = self.cache.indexes_of(node).has_entry;
             let has_other_instances =
-                cached_node.is_some_and(|cached| cached.instances().count() > ids.len());
+                cached_node.is_some_and(|cached| cached.instances().nth(ids.len()).is_some());
             // Removing the node removes its instances too.
-            if !has_entry && !has_other_instances && !instances_by_node.contains_key(node) {
+            if !has_entry && !has_other_instances && changed.node(node).is_none() {
                 self.remove(Deregistration::Node(node.clone()));
                 continue;
             }
@@ -391,6 +420,11 @@ impl ServiceDiff<'_> {
     fn remove(&mut self, target: Deregistration) {
         self.operations.push(Operation::Deregister(target));
     }
+}
+
+fn has_instance(catalog: &Catalog, name: &InstanceName) -> bool {
+    let instance = catalog.node(&name.node).and_then(|node| node.instance(&name.id));
+    instance.is_some_and(|instance| instance.service.name == name.service)
 }
 
 fn instances_of<'a>(
@@ -411,4 +445,4 @@ fn register_node(node: &Node, checks: Vec<Check>) -> Registration {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

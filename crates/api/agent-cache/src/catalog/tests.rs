@@ -68,24 +68,24 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     vec(step, 1..120)
 }
 
-fn node_name(node: u8) -> NodeName {
+pub(crate) fn node_name(node: u8) -> NodeName {
     format!("node{node}").parse().unwrap()
 }
 
-fn service_name(service: u8) -> ServiceName {
+pub(crate) fn service_name(service: u8) -> ServiceName {
     format!("service{service}").parse().unwrap()
 }
 
-fn id(id: u8) -> ServiceId {
+pub(crate) fn id(id: u8) -> ServiceId {
     format!("id{id}").parse().unwrap()
 }
 
-fn check_id(check: u8) -> CheckId {
+pub(crate) fn check_id(check: u8) -> CheckId {
     format!("check{check}").parse().unwrap()
 }
 
 /// Builds the node with this number. `address` is the last byte of its IP address.
-fn node(node: u8, address: u8) -> Node {
+pub(crate) fn node(node: u8, address: u8) -> Node {
     Node {
         id: None,
         name: node_name(node),
@@ -97,7 +97,7 @@ fn node(node: u8, address: u8) -> Node {
 }
 
 /// Builds an instance of the service with the number `service_number`.
-fn service(service_number: u8, id_number: u8, port: u16) -> Service {
+pub(crate) fn service(service_number: u8, id_number: u8, port: u16) -> Service {
     Service {
         id: id(id_number),
         name: service_name(service_number),
@@ -113,7 +113,7 @@ fn service(service_number: u8, id_number: u8, port: u16) -> Service {
 }
 
 /// Builds a check. `owner` is the number of its instance ID, or `None` for a node check.
-fn check(number: u8, owner: Option<u8>, status: Status) -> Check {
+pub(crate) fn check(number: u8, owner: Option<u8>, status: Status) -> Check {
     Check {
         id: check_id(number),
         name: "check".into(),
@@ -316,7 +316,7 @@ impl TestCatalogs {
 
 /// Describes the DNS data of a service: one line per eligible instance, then the number of critical
 /// and of registered instances.
-fn dns_entry(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
+pub(crate) fn dns_entry(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
     let slot = reader.dns().service(&name.folded())?;
     let loaded = slot.load();
     let view = loaded.as_ref()?;

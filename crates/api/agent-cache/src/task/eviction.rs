@@ -6,20 +6,23 @@ use tokio::time::Instant;
 
 use herald_runtime::clock;
 use herald_runtime::simulation::rare_branch;
+use herald_subscription::protocol::HEARTBEAT_INTERVAL;
 
+use super::subscribed::Mode;
 use super::{CacheTask, is_pinned};
 use crate::catalog::UpdateError;
 use crate::key::CacheKey;
-use crate::shared::{HEARTBEAT_INTERVAL, READ_TIMEOUT};
+use crate::shared::READ_TIMEOUT;
 
-/// Maximum number of address entries, which cache the node or service that has an IP address. They
-/// are expensive: a server must scan its catalog to find an address, and no blocking query reports
-/// changes of an address.
+/// Maximum number of subscribed names that do not exist.
+const MAX_NONEXISTENT: usize = 1_024;
+/// Without a subscription, the maximum number of address entries, which cache the node or service
+/// that has an IP address. They are expensive then: a server must scan its catalog to find an
+/// address, and no blocking query reports changes of an address.
 const MAX_ADDRESS_ENTRIES: usize = 256;
 /// Time after which an unused entry is removed.
 const MAX_IDLE: Duration = Duration::from_secs(600);
-/// Time after which an unused address entry is removed. It is short, because the servers are polled
-/// for as long as the entry exists.
+/// Time after which an unused address entry is removed, if the servers are polled for it.
 const MAX_ADDRESS_IDLE: Duration = Duration::from_secs(30);
 /// Time after which an unused cached response is removed, as in Consul. A response that is polled
 /// is removed after `MAX_IDLE` instead.
@@ -40,11 +43,11 @@ impl CacheTask {
         if cache_key.is_read() {
             return Ok(());
         }
-        let is_address = cache_key.is_address();
+        let is_address = cache_key.is_address() && self.mode == Mode::BlockingQueries;
         let (count, max) = if is_address {
             (self.address_entries, MAX_ADDRESS_ENTRIES)
         } else {
-            let names = self.entries.len() - self.response_entries;
+            let names = self.entries.len() - self.response_entries - self.nonexistent.len();
             (names, self.shared.config.max_entries)
         };
         if count < max && !rare_branch("the agent cache is full") {
@@ -58,6 +61,19 @@ impl CacheTask {
         let evict_count = (count.saturating_sub(max) + 1).max(max / EVICTION_DIVISOR);
         for oldest in self.oldest_first(now).filter(frees_capacity).take(evict_count) {
             self.remove(&oldest)?;
+        }
+        Ok(())
+    }
+
+    /// Makes space for another name that does not exist, at the expense of such names only.
+    pub(super) fn enforce_nonexistent_limit(&mut self) -> Result<(), UpdateError> {
+        if self.nonexistent.len() < MAX_NONEXISTENT {
+            return Ok(());
+        }
+        let mut oldest: Vec<_> = self.nonexistent.iter().cloned().collect();
+        oldest.sort_by_cached_key(|key| self.entries.get(key).map(|entry| entry.last_used));
+        for cache_key in oldest.iter().take(MAX_NONEXISTENT / EVICTION_DIVISOR) {
+            self.remove(cache_key)?;
         }
         Ok(())
     }
@@ -96,13 +112,13 @@ impl CacheTask {
         }
     }
 
-    /// Returns the evictable entries, least recently used first.
+    /// Returns the evictable entries other than the `nonexistent` ones, least recently used first.
     fn oldest_first(&mut self, now: Instant) -> impl Iterator<Item = CacheKey> + use<> {
         self.refresh_last_used(now);
         let mut oldest: Vec<_> = self
             .entries
             .iter()
-            .filter(|(cache_key, _)| !is_pinned(cache_key))
+            .filter(|(cache_key, _)| !is_pinned(cache_key) && !self.nonexistent.contains(cache_key))
             .map(|(cache_key, entry)| (entry.last_used, cache_key.clone()))
             .collect();
         oldest.sort_by_key(|(last_used, _)| *last_used);
@@ -123,7 +139,7 @@ impl CacheTask {
 
         let mut unused = Vec::new();
         for (cache_key, entry) in &self.entries {
-            let is_idle = now - entry.last_used > max_idle(cache_key);
+            let is_idle = now - entry.last_used > max_idle(cache_key, self.mode);
             if !is_pinned(cache_key) && (is_idle || rare_branch("a cached name is idle")) {
                 unused.push(cache_key.clone());
             }
@@ -160,9 +176,9 @@ impl CacheTask {
 }
 
 /// Returns the time after which an unused entry of this key is removed.
-fn max_idle(cache_key: &CacheKey) -> Duration {
+fn max_idle(cache_key: &CacheKey, mode: Mode) -> Duration {
     match cache_key {
-        CacheKey::Address(_) => MAX_ADDRESS_IDLE,
+        CacheKey::Address(_) if mode == Mode::BlockingQueries => MAX_ADDRESS_IDLE,
         CacheKey::Read(read) if !read.is_polled => MAX_RESPONSE_IDLE,
         _ => MAX_IDLE,
     }

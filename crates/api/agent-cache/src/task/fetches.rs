@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use herald_api::MethodError;
 use herald_runtime::clock;
 use herald_store::partial::Presence;
 use herald_types::{Consistency, Index};
 
+use super::subscribed::Mode;
 use super::{CacheTask, EntryRequest, Reply, RequestKind};
 use crate::error::CacheError;
 use crate::fetch_limiter::FetchLimiter;
@@ -21,6 +23,9 @@ use crate::source::{EntryUpdate, ReadOptions};
 const MAX_ADDRESS_FETCHES: usize = 8;
 /// Timeout of an initial fetch.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the subscription has to deliver a new name, before the name is also read with a call.
+/// A call tries other servers, and reports why it fails.
+const SUBSCRIPTION_HEAD_START: Duration = Duration::from_millis(300);
 
 /// The callers waiting for one fetch.
 #[derive(Debug, Default)]
@@ -31,7 +36,9 @@ pub(super) struct Waiters {
     /// another fetch.
     next: Vec<Reply>,
     /// Whether the permissions changed after the fetch had started, so that its result is unusable.
-    pub(super) is_invalidated: bool,
+    is_invalidated: bool,
+    /// Cancels the fetch when dropped.
+    fetch: Option<DropGuard>,
 }
 
 impl CacheTask {
@@ -39,9 +46,13 @@ impl CacheTask {
         let now = clock::now();
         let needs_fresh = request.kind == RequestKind::Fresh;
         if request.kind == RequestKind::Watched {
-            self.watched.insert(request.key.clone());
             // The negative cache would answer the request below without ever starting an entry.
             self.missing.remove(&request.key);
+            // The name changes to another limit, so let it start again as a new entry.
+            if self.nonexistent.contains(&request.key) {
+                self.evict(&request.key);
+            }
+            self.watched.insert(request.key.clone());
         }
 
         if !needs_fresh && let Some(presence) = self.use_cached(&request.key, now) {
@@ -78,7 +89,10 @@ impl CacheTask {
             && let Some(presence) = entry.presence
         {
             entry.last_used = now;
-            return Some(presence);
+            // An outdated "no such name" is worse than a failure, because resolvers cache it.
+            if !self.nonexistent.contains(cache_key) || self.is_current(cache_key) {
+                return Some(presence);
+            }
         }
         self.missing.contains(cache_key, now).then_some(Presence::Missing)
     }
@@ -90,7 +104,8 @@ impl CacheTask {
         }
         // A name that is already cached does not count against the fetch rate. Only a request for a
         // fresh result fetches such a name again.
-        let is_cached = self.entries.get(cache_key).is_some_and(|entry| entry.presence.is_some());
+        let is_cached = self.entries.get(cache_key).is_some_and(|entry| entry.presence.is_some())
+            && !self.nonexistent.contains(cache_key);
         let limiter = self.limiter(cache_key);
         if is_cached { limiter.try_acquire_ignoring_rate() } else { limiter.try_acquire(now) }
     }
@@ -100,10 +115,11 @@ impl CacheTask {
         if cache_key.is_read() { &mut self.response_limiter } else { &mut self.name_limiter }
     }
 
-    /// Removes the name from `watched`, unless it has an entry.
+    /// Removes the name from `watched` and the subscription, unless it has an entry.
     fn unwatch_without_entry(&mut self, cache_key: &CacheKey) {
         if !self.entries.contains_key(cache_key) {
             self.watched.remove(cache_key);
+            self.unsubscribe(cache_key);
         }
     }
 
@@ -115,7 +131,16 @@ impl CacheTask {
     /// Starts a fetch that the limiter has admitted.
     fn start_fetch(&mut self, key: FetchKey, waiters: Vec<Reply>) {
         self.metrics.fetches.inc();
-        self.fetches.entry(key.clone()).or_default().current = waiters;
+        let cancelled = CancellationToken::new();
+        let in_flight = self.fetches.entry(key.clone()).or_default();
+        in_flight.current = waiters;
+        in_flight.fetch = Some(cancelled.clone().drop_guard());
+
+        let uses_subscription =
+            self.mode == Mode::Current && !key.needs_fresh && !key.cache_key.is_read();
+        if uses_subscription {
+            self.subscribe(&key.cache_key);
+        }
 
         let options = ReadOptions {
             consistency: if key.needs_fresh { Consistency::Default } else { Consistency::Stale },
@@ -126,13 +151,41 @@ impl CacheTask {
         };
         let source = Arc::clone(&self.shared.source);
         let reports = self.shared.reports.clone();
+        let fetch = async move {
+            if uses_subscription {
+                tokio::time::sleep(SUBSCRIPTION_HEAD_START).await;
+            }
+            let outcome = source.read(&key.cache_key, &options).await;
+            // The send fails only when the agent is stopping.
+            drop(reports.send(ReadReport::Fetched(key, outcome)).await);
+        };
         // Read in a separate task, so that a slow server does not stall the other entries.
         self.tasks.spawn_named("cache-fetch", async move {
-            let outcome = source.read(&key.cache_key, &options).await;
-            let report = ReadReport::Fetched(key, outcome);
-            // The send fails only when the agent is stopping.
-            drop(reports.send(report).await);
+            cancelled.run_until_cancelled(fetch).await;
         });
+    }
+
+    /// Marks the fetches of names as unusable. Each is repeated when it has finished.
+    pub(super) fn invalidate_fetches(&mut self) {
+        for (fetch_key, waiters) in &mut self.fetches {
+            if !fetch_key.cache_key.is_read() {
+                waiters.is_invalidated = true;
+            }
+        }
+    }
+
+    /// Ends the fetch of a name that the subscription has delivered, if there is one.
+    pub(super) fn answer_from_entry(&mut self, cache_key: CacheKey) {
+        let key = FetchKey { cache_key, needs_fresh: false };
+        if self.fetches.contains_key(&key)
+            && let Some(presence) = self.use_cached(&key.cache_key, clock::now())
+            && let Some(waiters) = self.fetches.remove(&key)
+        {
+            self.name_limiter.release();
+            for reply in waiters.current {
+                send_reply(reply, Ok(presence));
+            }
+        }
     }
 
     /// Applies the result of a finished fetch and replies to its callers.
@@ -142,10 +195,11 @@ impl CacheTask {
         response: Result<EntryUpdate, MethodError>,
     ) {
         let cache_key = &key.cache_key;
-        self.limiter(cache_key).release();
+        // The subscription may have been faster.
         let Some(mut waiters) = self.fetches.remove(&key) else {
             return;
         };
+        self.limiter(cache_key).release();
 
         if waiters.is_invalidated {
             // The response may be filtered for the old permissions. A watcher would not correct
@@ -184,8 +238,12 @@ impl CacheTask {
         let presence = self
             .apply_update(cache_key, update)
             .map_err(|error| CacheError::InvalidResponse(error.to_string()))?;
+        if self.nonexistent.contains(cache_key) {
+            // Until the subscription confirms the entry, this spares the servers the next lookups.
+            self.missing.put(cache_key.clone(), clock::now());
+        }
         // Record the contact only after applying, or old data would briefly count as current.
-        self.record_contact(last_contact);
+        self.record_response(last_contact);
         Ok(presence)
     }
 }

@@ -1,10 +1,12 @@
 //! The single task that creates, updates and evicts entries. An entry is a cached copy of one service,
-//! node, address owner or API response, which its own watcher task keeps up to date. The entry of
-//! the `consul` service always exists, because its reads serve as the heartbeat that shows whether
-//! the servers are reachable.
+//! node, address owner or API response. The subscription keeps it up to date, or else its own
+//! watcher task. The entry of the `consul` service always exists: without a subscription, its reads
+//! serve as the heartbeat that shows whether the servers are reachable.
 
 mod eviction;
 mod fetches;
+mod subscribed;
+mod updates;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -12,35 +14,38 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use herald_api::MAX_LAST_CONTACT;
-use herald_api::encoding::{CachedResponse, ForwardedResponses};
+use herald_api::encoding::ForwardedResponses;
 use herald_runtime::clock;
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::negative_cache::NegativeCache;
 use herald_runtime::task::Tasks;
 use herald_store::partial::{AbsentNames, Presence};
 use herald_store::{Reader, Writer};
+use herald_subscription::Channel;
+use herald_subscription::protocol::HEARTBEAT_INTERVAL;
 use herald_types::{Index, SERVERS_SERVICE};
 
 use self::fetches::Waiters;
+use self::subscribed::Mode;
 use super::catalog::{PartialCatalog, UpdateError};
-use super::config::{Config, MAX_BLOCKING_QUERIES};
+use super::config::Config;
 use super::error::CacheError;
 use super::fetch_limiter::FetchLimiter;
 use super::key::CacheKey;
-use super::shared::{FetchKey, MAX_REGRESSIONS, ReadReport, Shared};
-use super::source::{CacheSource, EntryContent, EntryUpdate};
+use super::shared::{FetchKey, ReadReport, Shared};
+use super::source::CacheSource;
 use super::watcher::EntryWatcher;
 
 /// Interval between scans for unused entries.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum number of names in the negative cache, which remembers names that do not exist.
-const MAX_MISSING: usize = 4_096;
+const MAX_MISSING: usize = 2_048;
 /// How long a name stays in the negative cache.
 const MISSING_TTL: Duration = Duration::from_secs(1);
 
@@ -89,7 +94,7 @@ pub(super) enum RequestKind {
 /// The bookkeeping for one entry.
 #[derive(Debug)]
 struct Entry {
-    /// Distinguishes this entry from earlier entries of the same key.
+    /// Distinguishes this entry's watcher from earlier ones of the same key.
     generation: u64,
     /// The Raft index of the latest accepted response.
     index: Index,
@@ -100,17 +105,8 @@ struct Entry {
     /// Number of consecutive responses with an index older than `index`.
     regressions: u8,
     last_used: Instant,
-    /// Stops the entry's watcher when dropped.
-    _watcher: DropGuard,
-}
-
-impl Entry {
-    /// Records a response that the cache has accepted.
-    fn accept(&mut self, index: Index, presence: Presence) {
-        self.index = index;
-        self.presence = Some(presence);
-        self.regressions = 0;
-    }
+    /// Stops the entry's watcher when dropped. `None` for a name on the subscription.
+    watcher: Option<DropGuard>,
 }
 
 metrics! {
@@ -132,7 +128,15 @@ pub(super) struct CacheTask {
     last_response_at: Option<Instant>,
     /// Whether the server that responded last had lost contact with the leader.
     was_stale: bool,
+    /// Watches the name of each entry, and of some fetches. `None` if there is no subscription.
+    channel: Option<Channel>,
+    mode: Mode,
     entries: HashMap<CacheKey, Entry>,
+    /// The entries of names that do not exist, other than `watched` ones and `consul`. They have a
+    /// limit of their own, and exist only on the subscription.
+    nonexistent: HashSet<CacheKey>,
+    /// The number of the other entries.
+    pub(super) entry_count: Arc<AtomicUsize>,
     /// The number of entries whose key is an address.
     address_entries: usize,
     /// The number of entries whose key is an API read.
@@ -143,11 +147,10 @@ pub(super) struct CacheTask {
     fetches: HashMap<FetchKey, Waiters>,
     /// Names that servers recently reported as missing.
     missing: NegativeCache<CacheKey>,
-    /// The number of names in `missing`, for its gauge.
+    /// The number of names in `missing` and `nonexistent`, for its gauge.
     missing_count: Arc<AtomicUsize>,
     /// The names that were requested with `RequestKind::Watched`, which retain their entry even
-    /// while they do not exist. Each has an entry or a fetch in flight. (Every entry has a watcher
-    /// task, whether or not its name is in this set.)
+    /// while they do not exist. Each has an entry or a fetch in flight.
     watched: HashSet<CacheKey>,
     /// The names in `watched` that do not exist, published for DNS.
     pub(super) absent: AbsentNames,
@@ -192,19 +195,22 @@ impl CacheTask {
         let now = clock::now();
         let shared = Shared {
             source: dependencies.source,
-            permits: Arc::new(Semaphore::new(MAX_BLOCKING_QUERIES)),
             config,
             reports: report_sender,
-            entry_count,
             wakeup: watch::Sender::new(()),
         };
+        let channel = shared.source.channel();
         let mut task = Self {
             catalog: PartialCatalog::new(dependencies.writer),
             reader: dependencies.reader,
             on_contact: dependencies.on_contact,
             last_response_at: None,
             was_stale: false,
+            mode: if channel.is_some() { Mode::Interrupted } else { Mode::BlockingQueries },
+            channel,
             entries: HashMap::new(),
+            nonexistent: HashSet::new(),
+            entry_count,
             address_entries: 0,
             response_entries: 0,
             last_generation: 0,
@@ -224,7 +230,7 @@ impl CacheTask {
 
         // The entry of `consul` exists from the start, because it carries the heartbeat.
         if let Ok(servers) = SERVERS_SERVICE.parse() {
-            task.start_entry(CacheKey::Service(servers), Index::ZERO, None);
+            task.start_entry(&CacheKey::Service(servers), Index::ZERO, None);
         }
         task
     }
@@ -232,8 +238,17 @@ impl CacheTask {
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<EntryRequest>) {
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
         let mut invalidations = self.shared.source.invalidations();
+        let mut idle_contact = tokio::time::interval(HEARTBEAT_INTERVAL);
+        idle_contact.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            let is_idle = self.choose_heartbeat_interval();
+            let next_event = async { Some(self.channel.as_mut()?.next().await) };
             tokio::select! {
+                Some(event) = next_event => self.handle_event(event),
+                // Silence means that the server still has its leader.
+                _ = idle_contact.tick(), if is_idle && self.mode == Mode::Current => {
+                    self.record_contact(Duration::ZERO);
+                }
                 request = requests.recv() => match request {
                     Some(request) => self.handle_request(request),
                     // Every `AgentCache` handle has been dropped.
@@ -245,15 +260,15 @@ impl CacheTask {
                 // The permissions with which the names were fetched have changed.
                 Some(()) = next_invalidation(invalidations.as_mut()) => self.invalidate(),
             }
-            self.missing_count.store(self.missing.len(), Ordering::Relaxed);
-            self.shared.entry_count.store(self.entries.len(), Ordering::Relaxed);
+            let nonexistent = self.nonexistent.len();
+            self.missing_count.store(self.missing.len() + nonexistent, Ordering::Relaxed);
+            self.entry_count.store(self.entries.len() - nonexistent, Ordering::Relaxed);
         }
     }
 
     fn handle_report(&mut self, report: ReadReport) {
         match report {
             ReadReport::Fetched(key, outcome) => self.finish_fetch(key, outcome),
-            ReadReport::Contact(last_contact) => self.record_contact(last_contact),
             ReadReport::Watched { key: cache_key, generation, last_contact, update } => {
                 // Ignore a late report from the watcher of an entry that has since been removed.
                 let entry = self.entries.get(&cache_key);
@@ -263,12 +278,10 @@ impl CacheTask {
                 if let Some(update) = update
                     && let Err(error) = self.apply_update(&cache_key, update)
                 {
-                    tracing::error!("{cache_key} could not be updated: {error}");
-                    // The entry is now out of date and must not be served.
-                    self.evict(&cache_key);
+                    self.update_failed(&cache_key, &error);
                     return;
                 }
-                self.record_contact(last_contact);
+                self.record_response(last_contact);
             }
         }
     }
@@ -276,35 +289,51 @@ impl CacheTask {
     /// Forgets every name, because the servers have filtered them for permissions that no longer
     /// apply. Names are fetched again at their next use, and fetches in flight are repeated.
     fn invalidate(&mut self) {
-        for (fetch_key, waiters) in &mut self.fetches {
-            if !fetch_key.cache_key.is_read() {
-                waiters.is_invalidated = true;
-            }
+        self.invalidate_fetches();
+        // The token itself may be another one.
+        self.channel = self.shared.source.channel();
+        if self.mode != Mode::BlockingQueries {
+            self.mode = Mode::Interrupted;
         }
 
         self.missing = NegativeCache::new(MAX_MISSING, MISSING_TTL);
         let names: Vec<_> = self.entries.keys().filter(|key| !key.is_read()).cloned().collect();
         for cache_key in names {
-            if let Err(error) = self.remove(&cache_key) {
-                tracing::error!("{cache_key} could not be evicted: {error}");
-            }
-            // The entry of `consul` must always exist, so start it again without data.
-            if is_pinned(&cache_key) {
-                self.start_entry(cache_key, Index::ZERO, None);
-            }
+            self.evict(&cache_key);
         }
     }
 
-    /// Removes an entry, unless it is the entry of `consul`. The next query fetches the name again.
+    /// Removes an entry that has missed an update, and so must not be served.
+    fn update_failed(&mut self, cache_key: &CacheKey, error: &UpdateError) {
+        tracing::error!("{cache_key} could not be updated: {error}");
+        // `consul` would be read again at once, with the same result.
+        if !is_pinned(cache_key) {
+            self.evict(cache_key);
+        }
+    }
+
+    /// Removes an entry. The next query fetches the name again.
     fn evict(&mut self, cache_key: &CacheKey) {
-        if !is_pinned(cache_key)
-            && let Err(error) = self.remove(cache_key)
-        {
+        if let Err(error) = self.remove(cache_key) {
             tracing::error!("{cache_key} could not be evicted: {error}");
         }
+        // The entry of `consul` must always exist, so start it again without data.
+        if is_pinned(cache_key) {
+            self.start_entry(cache_key, Index::ZERO, None);
+        }
     }
 
-    /// Records that a server has responded.
+    /// Records that a server has responded to a read.
+    fn record_response(&mut self, last_contact: Duration) {
+        if self.mode == Mode::BlockingQueries {
+            self.record_contact(last_contact);
+        } else {
+            // Only the subscription tells how current its names are.
+            self.responses.record_contact(last_contact);
+        }
+    }
+
+    /// Records that all entries are as current as a server with this `last_contact`.
     fn record_contact(&mut self, last_contact: Duration) {
         self.last_response_at = Some(clock::now());
         self.responses.record_contact(last_contact);
@@ -320,113 +349,47 @@ impl CacheTask {
         (self.on_contact)(last_contact);
     }
 
-    /// Applies a server's update, which is visible to DNS when this returns. Returns whether the
-    /// name exists. If the update is discarded as too old, the result is that of the cached entry.
-    fn apply_update(
-        &mut self,
-        cache_key: &CacheKey,
-        update: EntryUpdate,
-    ) -> Result<Presence, UpdateError> {
-        let now = clock::now();
-        let index = update.index;
-        if let Some(entry) = self.entries.get_mut(cache_key)
-            && let Some(presence) = entry.presence
-            && index < entry.index
-        {
-            // An older Raft index usually comes from a lagging server. Accept it only if servers
-            // that have a leader report an older index several times in a row.
-            if !update.has_leader {
-                // A server without a leader may repeat old data forever, so its responses do not
-                // count.
-                return Ok(presence);
-            }
-            if entry.regressions < MAX_REGRESSIONS {
-                entry.regressions += 1;
-                return Ok(presence);
-            }
-            // The servers' state was reset, so the recorded indexes are no longer comparable.
-            self.catalog.reset_indexes();
+    /// Creates an entry, and starts to keep it up to date.
+    fn start_entry(&mut self, cache_key: &CacheKey, index: Index, presence: Option<Presence>) {
+        match cache_key {
+            CacheKey::Address(_) => self.address_entries += 1,
+            CacheKey::Read(_) => self.response_entries += 1,
+            CacheKey::Service(_) | CacheKey::Node(_) => {}
         }
-
-        let Some(content) = update.content else {
-            self.missing.put(cache_key.clone(), now);
-            // A watched name gets an entry anyway, so that its appearance is noticed.
-            if self.watched.contains(cache_key) && !self.entries.contains_key(cache_key) {
-                self.enforce_count_limit(cache_key, now)?;
-                self.start_entry(cache_key.clone(), index, None);
-            }
-            self.mark_missing(cache_key, index)?;
-            return Ok(Presence::Missing);
+        let entry = Entry {
+            generation: 0,
+            index,
+            presence,
+            regressions: 0,
+            last_used: clock::now(),
+            watcher: None,
         };
-
-        self.missing.remove(cache_key);
-        if !self.entries.contains_key(cache_key) {
-            self.enforce_count_limit(cache_key, now)?;
-        }
-        match (cache_key, content) {
-            (CacheKey::Service(name), EntryContent::Service(fetched)) => {
-                self.catalog.put_service(name, &fetched, index)?;
-            }
-            (_, EntryContent::Node(node)) => self.catalog.put_node(&node, index)?,
-            (CacheKey::Address(ip), EntryContent::Owner(owner)) => {
-                self.catalog.writer.set_owner(*ip, Some(owner));
-            }
-            (CacheKey::Read(read), EntryContent::Response(body)) => {
-                // The data is as old as the server's last contact with the leader.
-                let current_at = now.checked_sub(update.last_contact).unwrap_or(now);
-                let response = CachedResponse { body, index, current_at };
-                self.responses.put(read, response);
-            }
-            // The source never pairs a key with another kind of content.
-            (_, EntryContent::Service(_) | EntryContent::Owner(_) | EntryContent::Response(_)) => {}
-        }
-
-        match self.entries.get_mut(cache_key) {
-            Some(entry) => entry.accept(index, Presence::Present),
-            None => self.start_entry(cache_key.clone(), index, Some(Presence::Present)),
-        }
-        self.set_absent(cache_key, false);
-        // The size is known only once the data is stored.
-        self.enforce_memory_limit(cache_key, now)?;
-        Ok(Presence::Present)
+        self.entries.insert(cache_key.clone(), entry);
+        self.subscribe(cache_key);
+        self.restart_watcher(cache_key);
     }
 
-    /// Records that a name does not exist, and removes its cached data.
-    fn mark_missing(&mut self, cache_key: &CacheKey, index: Index) -> Result<(), UpdateError> {
-        let is_watched = self.watched.contains(cache_key);
-        match self.entries.get_mut(cache_key) {
-            // Retain the entry and its watcher, and drop only the data.
-            Some(entry) if is_watched || is_pinned(cache_key) => {
-                entry.accept(index, Presence::Missing);
-                // Only watched names are published as absent. `consul` need not be among them.
-                self.set_absent(cache_key, is_watched);
-                self.release_data(cache_key)
-            }
-            Some(_) => self.remove(cache_key),
-            None => Ok(()),
-        }
-    }
-
-    /// Publishes to DNS whether a watched name is missing.
-    fn set_absent(&self, cache_key: &CacheKey, is_absent: bool) {
-        if let Some(name) = cache_key.catalog_key() {
-            self.absent.set(&name, is_absent);
-        }
-    }
-
-    /// Creates an entry and spawns its watcher.
-    fn start_entry(&mut self, cache_key: CacheKey, index: Index, presence: Option<Presence>) {
-        // The generation identifies this entry, so that late reports from an earlier entry of the
-        // same name can be ignored.
+    /// Stops the watcher of an entry, and spawns a new one if the entry needs it.
+    fn restart_watcher(&mut self, cache_key: &CacheKey) {
+        let Some(entry) = self.entries.get_mut(cache_key) else {
+            return;
+        };
+        // With a new generation, the late reports of earlier watchers are ignored.
         self.last_generation += 1;
+        entry.generation = self.last_generation;
+        entry.watcher = None;
+        if self.mode != Mode::BlockingQueries && !cache_key.is_read() {
+            return;
+        }
+
         let stop = CancellationToken::new();
         let watcher = EntryWatcher {
             shared: self.shared.clone(),
             key: cache_key.clone(),
             generation: self.last_generation,
-            index,
+            index: entry.index,
             regressions: 0,
-            is_heartbeat: is_pinned(&cache_key),
+            is_heartbeat: is_pinned(cache_key),
         };
         let stop_signal = stop.clone();
         self.tasks.spawn_named("cache-watch", async move {
@@ -435,26 +398,14 @@ impl CacheTask {
                 () = watcher.run() => {}
             }
         });
-
-        match cache_key {
-            CacheKey::Address(_) => self.address_entries += 1,
-            CacheKey::Read(_) => self.response_entries += 1,
-            CacheKey::Service(_) | CacheKey::Node(_) => {}
-        }
-        let entry = Entry {
-            generation: self.last_generation,
-            index,
-            presence,
-            regressions: 0,
-            last_used: clock::now(),
-            _watcher: stop.drop_guard(),
-        };
-        self.entries.insert(cache_key, entry);
+        entry.watcher = Some(stop.drop_guard());
     }
 
     /// Stops an entry and releases its data.
     fn remove(&mut self, cache_key: &CacheKey) -> Result<(), UpdateError> {
         self.watched.remove(cache_key);
+        self.nonexistent.remove(cache_key);
+        self.unsubscribe(cache_key);
         self.set_absent(cache_key, false);
         if self.entries.remove(cache_key).is_some() {
             match cache_key {

@@ -51,8 +51,6 @@ async fn cached_reads_evict_no_name() {
 #[tokio::test(start_paused = true)]
 async fn cached_reads_delay_no_change_of_a_name() {
     let world = TestCache::new(Config::default());
-    // The 500 reads and 501 names together exceed `MAX_BLOCKING_QUERIES` (1,000) by one. If they
-    // shared that limit, the last name, `s500`, would get no blocking query.
     for number in 0..500 {
         world.cache.fetch(cached_read(number)).await.unwrap();
     }

@@ -1,9 +1,11 @@
-//! Tests of the cache, with fake servers and a paused clock.
+//! Tests of the cache, with a paused clock. The fake servers here have no subscriptions, like
+//! Consul's.
 
 mod cached_reads;
 mod heartbeats;
 mod permissions;
 mod remote;
+mod subscribed;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,11 +14,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use herald_rpc::BoxFuture;
 use herald_runtime::clock;
 use herald_store::catalog::fragment::{Fragment, RowIndexes};
 use herald_store::catalog::state::AddressOwner;
 use herald_store::open_client;
+use herald_subscription::Channel;
 use herald_types::{Address, Index, Meta, Node, Service, ServiceName, Weights};
 
 use super::source::{CacheSource, EntryContent, EntryUpdate, ReadOptions, UpdateFuture};
@@ -29,7 +31,7 @@ struct FakeServers {
     ports: Mutex<BTreeMap<ServiceName, (u16, Index)>>,
     /// The servers' latest Raft index.
     index: Mutex<u64>,
-    /// Wakes the blocking queries and heartbeats, which then look at the state again.
+    /// Wakes the blocking queries, which then look at the state again.
     changed: Notify,
     /// Whether every call fails.
     down: AtomicBool,
@@ -39,9 +41,6 @@ struct FakeServers {
     reads: AtomicUsize,
     /// The number of reads made by watchers, which keep existing entries up to date.
     watches: AtomicUsize,
-    heartbeats: AtomicUsize,
-    /// Whether the servers act like Consul servers, which do not support heartbeats.
-    is_consul: AtomicBool,
     /// Whether the agent has switched to another server since the last `take_server_changed` call.
     server_changed: AtomicBool,
     /// Whether the DNS token may read nothing, so that every name appears to be missing.
@@ -135,25 +134,8 @@ impl CacheSource for FakeServers {
         self.server_changed.swap(false, Ordering::Relaxed)
     }
 
-    fn heartbeat(
-        &self,
-        index: Index,
-        wait: Duration,
-        _: Duration,
-    ) -> BoxFuture<'_, Option<EntryUpdate>> {
-        self.heartbeats.fetch_add(1, Ordering::Relaxed);
-        let deadline = clock::now() + wait;
-        Box::pin(async move {
-            while !self.down.load(Ordering::Relaxed) && !self.is_consul.load(Ordering::Relaxed) {
-                let changed = self.changed.notified();
-                let update = self.current_update(&service("consul")).with_content(None);
-                if update.index > index || !update.has_leader || clock::now() >= deadline {
-                    return Some(update);
-                }
-                drop(tokio::time::timeout_at(deadline, changed).await);
-            }
-            None
-        })
+    fn channel(&self) -> Option<Channel> {
+        None
     }
 }
 
@@ -190,8 +172,8 @@ fn catalog_with(name: &ServiceName, port: u16) -> herald_store::catalog::Catalog
     fragment.finish(Index(1))
 }
 
-struct TestCache {
-    servers: Arc<FakeServers>,
+struct TestCache<S = FakeServers> {
+    servers: Arc<S>,
     cache: AgentCache,
     reader: Reader,
     metrics: Metrics,
@@ -202,7 +184,16 @@ struct TestCache {
 
 impl TestCache {
     fn new(config: Config) -> Self {
-        let servers = Arc::new(FakeServers::default());
+        Self::with_servers(config, Arc::default())
+    }
+
+    fn reads(&self) -> usize {
+        self.servers.reads.load(Ordering::Relaxed)
+    }
+}
+
+impl<S: CacheSource> TestCache<S> {
+    fn with_servers(config: Config, servers: Arc<S>) -> Self {
         let metrics = Metrics::new();
         let tasks = Tasks::new();
         let (writer, reader) = open_client();
@@ -237,10 +228,6 @@ impl TestCache {
         let text = self.metrics.to_openmetrics();
         let line = text.lines().find_map(|line| line.strip_prefix(name));
         line.unwrap().trim().parse().unwrap()
-    }
-
-    fn reads(&self) -> usize {
-        self.servers.reads.load(Ordering::Relaxed)
     }
 }
 
@@ -412,8 +399,8 @@ async fn flood_of_missing_names_evicts_nothing() {
     assert!(rejected > 10_000 && missing >= 500, "{missing} {rejected}");
     assert_eq!(missing + rejected, 20_000);
     assert_eq!(world.port("web"), Some(80));
-    // 4,096 is the capacity of the negative cache. The only entries are those of `web` and `consul`.
-    assert!(world.metric("herald_views_missing ") <= 4_096.0);
+    // 2,048 is the capacity of the negative cache. The only entries are those of `web` and `consul`.
+    assert!(world.metric("herald_views_missing ") <= 2_048.0);
     assert!(world.metric("herald_views ") <= 2.0);
     assert!(world.metric("herald_views_rejected_total ") > 10_000.0);
 }
@@ -508,4 +495,23 @@ async fn older_data_from_leaderless_servers_is_never_accepted() {
     world.servers.set("web", Some(8));
     advance(SECOND * 130).await;
     assert_eq!(world.port("web"), Some(8));
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_shows_at_once_among_over_a_thousand_names() {
+    let world = TestCache::new(Config::default());
+    let names: Vec<_> = (0..1_200).map(|number| format!("s{number}")).collect();
+    for name in &names {
+        world.servers.set(name, Some(80));
+    }
+    for name in &names {
+        world.fetch(name).await.unwrap();
+        // Stay below the rate limit.
+        advance(SECOND / 500).await;
+    }
+
+    world.servers.set("s1199", Some(81));
+    advance(SECOND / 10).await;
+
+    assert_eq!(world.port("s1199"), Some(81));
 }

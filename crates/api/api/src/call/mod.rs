@@ -24,7 +24,7 @@ use super::error::MethodError;
 use super::forward::{Forwarder, Servers};
 use super::read_cache::ReadCache;
 use super::remote_tokens::TokenWatches;
-use super::server::Server;
+use super::server::{ReadMeta, Server};
 
 /// The API of one agent. Clones share their state.
 #[derive(Clone, Debug)]
@@ -207,6 +207,22 @@ impl Api {
         let raft = &self.server()?.raft;
         raft.wait_until_fresh(Consistency::Default).await?;
         Ok(())
+    }
+
+    /// Waits until this server has a state from which it can answer stale reads.
+    ///
+    /// # Errors
+    /// As [`Api::catch_up`].
+    pub async fn wait_for_state(&self) -> Result<(), MethodError> {
+        self.server()?.ensure_consistency(Consistency::Stale).await?;
+        Ok(())
+    }
+
+    /// Returns the freshness that a stale read of this server's state would report.
+    pub fn freshness(&self) -> ReadMeta {
+        let server = self.server().ok();
+        let meta = server.and_then(|server| server.freshness_now(Consistency::Stale));
+        meta.unwrap_or(ReadMeta::NEVER_CONTACTED)
     }
 
     /// Returns the number of servers that a client agent knows, or `None` on a server.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use herald_subscription::protocol::MAX_LAST_CONTACT;
 use herald_types::Index;
 use herald_wire::QueryMeta;
 
@@ -37,6 +38,12 @@ impl ReadMeta {
     /// The metadata of a server that has just caught up with the leader.
     pub const FRESH: Self =
         Self { known_leader: true, last_contact: Duration::ZERO, ..Self::NEVER_CONTACTED };
+
+    /// Returns whether the server knew a leader, and had heard from it recently. A server may
+    /// still name a leader that it has not heard from for a long time.
+    pub fn has_leader(&self) -> bool {
+        self.known_leader && self.last_contact <= MAX_LAST_CONTACT
+    }
 }
 
 impl From<QueryMeta<'_>> for ReadMeta {

@@ -5,16 +5,12 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use herald_runtime::clock;
-use herald_types::{Datacenter, Index, RequestContext};
+use herald_subscription::Channel;
+use herald_types::{Datacenter, RequestContext, TokenSecret};
 
 use super::Forwarder;
 use super::servers::ServerPath;
-use crate::wire::{HEARTBEAT, HeartbeatRequest, QueryMeta, decode, encode};
-use crate::{MethodError, ReadMeta, TokenKind};
-
-/// A server that has not heard from the leader for longer than this counts as having no leader.
-pub const MAX_LAST_CONTACT: Duration = Duration::from_secs(5);
+use crate::{MethodError, TokenKind};
 
 /// Sends the reads of a cache to the servers of one datacenter.
 #[derive(Clone, Debug)]
@@ -75,35 +71,9 @@ impl CacheClient {
         self.forwarder.send_hedged(caller, context, wait.unwrap_or_default(), method, request).await
     }
 
-    /// Waits up to `wait` until the Raft index of the `consul` service exceeds `index`, or the
-    /// server has no leader. Returns `None` if the call fails, if it takes longer than `wait` plus
-    /// `timeout`, or if the servers do not support heartbeats.
-    pub async fn heartbeat(
-        &self,
-        index: Index,
-        wait: Duration,
-        timeout: Duration,
-    ) -> Option<ReadMeta> {
-        let servers = &self.forwarder.servers;
-        let server = servers.rotation.first()?;
-        // Consul's servers do not implement heartbeats, and a server that only relays calls would
-        // describe its own datacenter.
-        if servers.has_consul() || servers.path == ServerPath::Relayed {
-            return None;
-        }
-        let request = encode(&HeartbeatRequest {
-            index: index.0,
-            wait: u64::try_from(wait.as_nanos()).ok()?,
-        });
-        // Allow for the server's jitter of up to 1/16 of the wait.
-        let deadline = clock::now() + wait + wait / 16 + timeout;
-        let bytes = servers.own.stale_queries.call(HEARTBEAT, &request, deadline).await.ok()?;
-        let meta = ReadMeta::from(decode::<QueryMeta<'_>>(&bytes).ok()?);
-        if meta.last_contact > MAX_LAST_CONTACT {
-            // This server has had no leader for longer than an election takes. The other servers may
-            // have one, so switch to them.
-            servers.rotation.mark_failed(server);
-        }
-        Some(meta)
+    /// Adds a channel for `token` to this agent's subscription in the datacenter. Returns `None` on a
+    /// client agent for a remote datacenter, where it has none.
+    pub fn channel(&self, token: Option<TokenSecret>) -> Option<Channel> {
+        self.forwarder.channel(token)
     }
 }

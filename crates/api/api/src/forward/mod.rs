@@ -4,7 +4,7 @@
 //! This module decides when to retry; the submodule `servers` holds the connections. The submodule
 //! `catalog_fetch` copies the parts of the catalog that the agent's own components need from the
 //! servers' responses, and `cache_client` sends the reads of the agent's cache. `coalesce` merges
-//! equal blocking queries.
+//! equal blocking queries, and `connector` starts the agent's subscription.
 //!
 //! **Invariant**: a read is retried on another server when its connection breaks. A write is
 //! retried only if nothing was sent, no leader accepted it, or a server rejected it for lack of
@@ -20,6 +20,7 @@
 mod cache_client;
 mod catalog_fetch;
 mod coalesce;
+mod connector;
 mod servers;
 mod shared_queries;
 #[cfg(test)]
@@ -32,7 +33,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, select};
 
-pub use self::cache_client::{CacheClient, MAX_LAST_CONTACT};
+pub use self::cache_client::CacheClient;
 pub use self::catalog_fetch::CatalogSubset;
 use self::servers::ServerPath;
 pub use self::servers::Servers;
@@ -43,6 +44,7 @@ use herald_rpc::remote_error::is_forwarding_failure;
 use herald_rpc::{CallError, Caller, CallerError, RetryBudget, SnapshotClient};
 use herald_runtime::clock;
 use herald_store::Reader;
+use herald_subscription::{Channel, Subscription};
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 /// The method that executes a prepared query. It is the only read whose success says nothing about
@@ -67,6 +69,8 @@ pub(super) struct Forwarder {
     /// local, and so must not be sent there.
     pub(super) home: Option<Reader>,
     shared_queries: Arc<SharedQueries>,
+    /// `None` if the servers only relay the calls.
+    subscription: Option<Subscription>,
 }
 
 /// How long a read may take.
@@ -80,7 +84,16 @@ struct ReadTimes {
 
 impl Forwarder {
     pub(super) fn new(servers: Servers, config: Arc<Config>) -> Self {
-        Self { servers, config, home: None, shared_queries: Arc::default() }
+        let subscription = connector::subscription(&servers, &config.datacenter);
+        Self { servers, config, home: None, shared_queries: Arc::default(), subscription }
+    }
+
+    /// Adds a channel for `token` to the subscription, if there is one.
+    pub(super) fn channel(&self, token: Option<TokenSecret>) -> Option<Channel> {
+        let forwarder = self.clone();
+        let sent_token =
+            move || if forwarder.must_stay_home(token.as_ref()) { None } else { token.clone() };
+        Some(self.subscription.as_ref()?.channel(sent_token))
     }
 
     /// Returns the number of servers that can be called.
@@ -264,13 +277,18 @@ impl Forwarder {
     fn prepare_for_wan(&self, header: &mut WriteHeader<'_>, context: &RequestContext) {
         // This flag stops the receiver from forwarding the call across the WAN a second time.
         header.crossed_wan = self.servers.path == ServerPath::Wan;
-        // A local token stays in its datacenter. As in Consul, the caller is anonymous elsewhere.
-        let access = &self.config.access;
-        if let Some(home) = &self.home
-            && home.peek(|state| access.is_local_token(&state.acl, context.token.as_ref()))
-        {
+        if self.must_stay_home(context.token.as_ref()) {
             header.token = Cow::default();
         }
+    }
+
+    /// Returns whether `token` is a local one, and the servers are in another datacenter. As in
+    /// Consul, the caller is anonymous there.
+    fn must_stay_home(&self, token: Option<&TokenSecret>) -> bool {
+        let Some(home) = &self.home else {
+            return false;
+        };
+        home.peek(|state| self.config.access.is_local_token(&state.acl, token))
     }
 
     /// Sends a read. If a server in a remote datacenter is slow to answer a non-blocking read,

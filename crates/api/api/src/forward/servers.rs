@@ -36,6 +36,8 @@ pub(super) enum ServerPath {
 #[derive(Clone, Debug)]
 pub struct Servers {
     pub(super) path: ServerPath,
+    /// The servers' datacenter, if it is not this agent's.
+    pub(super) remote: Option<Datacenter>,
     /// The servers' addresses, in the order in which they are tried.
     pub(super) rotation: Arc<Rotation>,
     /// For the calls that this agent forwards.
@@ -89,7 +91,10 @@ impl Servers {
         config.mux.ping_interval = WAN_PING_INTERVAL;
         config.mux.peer_timeout = 2 * WAN_PING_INTERVAL;
         let pool = Pool::new(config, metrics, tasks);
-        Self::with_pool(&pool, Arc::default(), ServerPath::Wan, tasks)
+        Self {
+            remote: Some(datacenter.clone()),
+            ..Self::with_pool(&pool, Arc::default(), ServerPath::Wan, tasks)
+        }
     }
 
     /// Returns a handle to the same servers, for calls that they relay to other datacenters. The
@@ -124,6 +129,7 @@ impl Servers {
         };
         Self {
             path,
+            remote: None,
             forwarded: callers(CallClass::Short, CallClass::Blocking),
             own: callers(CallClass::OwnShort, CallClass::OwnBlocking),
             has_consul: Arc::default(),

@@ -16,8 +16,8 @@ use super::{CallError, PoolConfig};
 
 /// Maximum number of an agent's own blocking queries at one server. The queries that keep the
 /// agent's cache and tokens up to date stay below this number, unless the agent watches thousands
-/// of names in other datacenters.
-const MAX_OWN_BLOCKING_QUERIES: usize = 4_096;
+/// of names in each of several datacenters.
+const MAX_OWN_BLOCKING_QUERIES: usize = 40_000;
 
 /// The kind of call that a pool makes, which determines its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -92,12 +92,12 @@ pub enum UpstreamError {
 /// How [`NameCache::fetch`] looks up a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FetchMode {
-    /// A cached result is enough. If the name does not exist, the cache remembers that only
-    /// briefly.
+    /// A cached result is enough. If the name does not exist, the cache says so only while a server
+    /// confirms it.
     Cached,
     /// The result must reflect the leader's state at the time of the call.
     Fresh,
-    /// Like `Cached`, but the cache keeps the result up to date even if the name does not exist.
+    /// Like `Cached`, but a name that does not exist is cached like one that does.
     Watched,
 }
 

@@ -133,7 +133,8 @@ impl Lookup for Stats {
 
 /// Serves `Status.Heartbeat`: a blocking query with stale consistency, which watches the `consul`
 /// service but returns no rows. The call returns early if this server knows no leader. So while it
-/// is pending, the calling agent may assume that its cached data is up to date.
+/// is pending, the calling agent may assume that its cached data is up to date. Only agents of
+/// release 0.2 call this; later ones have a subscription.
 pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResult {
     let request: HeartbeatRequest = decode(call)?;
     let servers_service = SERVERS_SERVICE.parse().map_err(MethodError::invalid)?;

@@ -10,12 +10,14 @@ use std::sync::Arc;
 use herald_gossip::pool::Pool;
 use herald_raft::Raft;
 use herald_rpc::{
-    Archive, BoxFuture, Call, CallResult, RATE_LIMIT_EXCEEDED, Service, ServiceError, Upload,
+    Archive, BoxFuture, Call, CallResult, MessageStream, RATE_LIMIT_EXCEEDED, SUBSCRIBE, Service,
+    ServiceError, Upload,
 };
 use herald_runtime::rate_limit::{RequestKind, RequestLimiter, RequestPort};
 use herald_types::MemberStatus;
 
-use super::readiness::Readiness;
+use super::Subscriptions;
+use crate::readiness::Readiness;
 
 /// The endings of the names of Consul's methods that write, as in `KVS.Apply` or `ACL.TokenSet`.
 const WRITE_VERBS: [&str; 17] = [
@@ -43,13 +45,15 @@ const WRITE_VERBS: [&str; 17] = [
 const LEFT_OUT: &str = "No cluster leader: the cluster was recovered without this server";
 
 /// An RPC service behind the rate limits.
-pub(super) struct LimitedService<S> {
-    pub(super) service: S,
-    pub(super) limiter: Arc<RequestLimiter>,
-    pub(super) raft: Option<Raft>,
-    pub(super) wan: Option<Pool>,
+pub(crate) struct LimitedService<S> {
+    pub(crate) service: S,
+    pub(crate) limiter: Arc<RequestLimiter>,
+    pub(crate) raft: Option<Raft>,
+    pub(crate) wan: Option<Pool>,
     /// Is notified of each agent that connects, so that a new server can join unknown agents.
-    pub(super) readiness: Option<Arc<Readiness>>,
+    pub(crate) readiness: Option<Arc<Readiness>>,
+    /// `None` on a client agent.
+    pub(crate) subscriptions: Option<Subscriptions>,
 }
 
 impl<S> LimitedService<S> {
@@ -87,11 +91,25 @@ impl<S: Service> Service for LimitedService<S> {
             let error = ServiceError::Method(format!("{RATE_LIMIT_EXCEEDED}: {exceeded}"));
             return Box::pin(std::future::ready(Err(error)));
         }
-        self.service.call(call)
+        match &self.subscriptions {
+            Some(subscriptions) if call.method == SUBSCRIBE => Box::pin(subscriptions.accept(call)),
+            _ => self.service.call(call),
+        }
+    }
+
+    fn subscription<'a>(&'a self, call: Call<'a>, stream: MessageStream<'a>) -> BoxFuture<'a, ()> {
+        let may_read = move || {
+            let is_server = || self.is_server(call.peer);
+            self.limiter.check(call.peer, RequestPort::Rpc, RequestKind::Read, is_server).is_ok()
+        };
+        match &self.subscriptions {
+            Some(subscriptions) => Box::pin(subscriptions.serve(call, stream, may_read)),
+            None => Box::pin(async {}),
+        }
     }
 
     fn is_blocking(&self, call: Call<'_>) -> bool {
-        self.service.is_blocking(call)
+        call.method == SUBSCRIBE || self.service.is_blocking(call)
     }
 
     fn agent_connected(&self, address: IpAddr) -> BoxFuture<'_, ()> {
@@ -135,7 +153,7 @@ mod tests {
         let writes = "Txn.Apply KVS.Apply Catalog.Register Catalog.Deregister Session.Renew \
                       Coordinate.Update Internal.EventFire ACL.TokenSet ACL.Login";
         for (methods, kind) in [
-            ("Status.Ping Status.Heartbeat Status.Leader", None),
+            ("Status.Ping Status.Heartbeat Status.Subscribe Status.Leader", None),
             (reads, Some(RequestKind::Read)),
             (writes, Some(RequestKind::Write)),
         ] {
