@@ -93,7 +93,8 @@ async fn cached_reads_track_changes_and_outlive_the_servers() {
 async fn cached_blocking_query_evicts_nothing_and_does_not_wait_for_a_future_index() {
     let dc1 = datacenter(1, 1, &[]).await;
     let client = client(&dc1, &[]).await;
-    let path = |number| format!("/v1/health/service/s{number}?cached");
+    // A read of a service's health would come from the subscription instead of this cache.
+    let path = |number| format!("/v1/catalog/service/s{number}?cached");
     // No server has reached this index.
     let future_index = format!("{}&index=999999", path(0));
     let response = tokio::time::timeout(Duration::from_secs(15), read(&client, &future_index));

@@ -15,7 +15,7 @@
 //!
 //! The entry of the `consul` service always exists. The response to a `?cached` read is also an
 //! entry (see `ForwardedResponses`). The submodule `failovers` caches the list of services that fail
-//! over to other datacenters.
+//! over to other datacenters, and `health` serves reads of a service's health from the subscription.
 //!
 //! **Invariant**: a name that is not cached is reported missing only after a server has said so.
 //!
@@ -34,6 +34,7 @@ mod config;
 mod error;
 mod failovers;
 mod fetch_limiter;
+mod health;
 mod key;
 mod servers;
 mod shared;
@@ -50,7 +51,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use herald_api::encoding::ForwardedResponses;
-use herald_api::{Api, MethodError};
+use herald_api::{Api, HealthRead, HealthRequest, MethodError};
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_store::partial::{AbsentNames, Presence};
@@ -60,6 +61,7 @@ use herald_types::Datacenter;
 use self::config::Config;
 pub use self::error::CacheError;
 pub use self::failovers::Failovers;
+use self::health::HealthViews;
 pub use self::key::CacheKey;
 use self::servers::ServerSource;
 use self::task::{CacheTask, Dependencies, EntryRequest, RequestKind};
@@ -77,6 +79,8 @@ pub struct AgentCache {
     count: Arc<AtomicUsize>,
     absent: AbsentNames,
     responses: ForwardedResponses,
+    /// `None` for a remote datacenter.
+    health_views: Option<Arc<HealthViews>>,
 }
 
 impl AgentCache {
@@ -94,10 +98,12 @@ impl AgentCache {
         tasks: &Tasks,
     ) -> Option<Self> {
         // `None` selects the local datacenter.
-        let source = Arc::new(ServerSource(api.cache_client(None).ok()?));
+        let client = api.cache_client(None).ok()?;
+        let health_views = Some(HealthViews::new(client.local_subscription()?, tasks));
+        let source = Arc::new(ServerSource(client));
         let dependencies =
             Dependencies { writer, reader, source, on_contact: Arc::new(on_contact) };
-        Some(Self::start(Config::default(), dependencies, metrics, tasks))
+        Some(Self { health_views, ..Self::start(Config::default(), dependencies, metrics, tasks) })
     }
 
     /// Starts the cache of a remote datacenter, as [`AgentCache::start_local`] does for the local one.
@@ -129,6 +135,7 @@ impl AgentCache {
             count: Arc::clone(&cache_task.entry_count),
             absent: cache_task.absent.clone(),
             responses: cache_task.responses.clone(),
+            health_views: None,
         };
         tasks.spawn_named("agent-cache", cache_task.run(receiver));
         cache
@@ -170,6 +177,14 @@ impl AgentCache {
     /// [`CacheError`].
     pub async fn fetch_fresh(&self, key: CacheKey) -> Result<Presence, CacheError> {
         self.send_request(key, RequestKind::Fresh).await
+    }
+
+    /// Serves a read of a service's health from the subscription, if it can.
+    pub async fn read_health(&self, request: &HealthRequest) -> HealthRead {
+        match &self.health_views {
+            Some(views) => views.read(request).await,
+            None => HealthRead::Declined,
+        }
     }
 
     /// Signals that the server list has changed, so that failed reads are retried soon.

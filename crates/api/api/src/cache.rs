@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use herald_acl::TokenKind;
-use herald_types::{Consistency, Datacenter, Failover, Index, RequestContext};
+use herald_types::{Consistency, Datacenter, Failover, Index, RequestContext, ServiceName};
 
 use super::call::{Api, Route};
 use super::error::{MethodError, RemoteError};
 use super::forward::CacheClient;
 use super::methods::failover::List;
-use super::read_cache::{CacheRequest, CacheResult, ReadCache};
+use super::read_cache::{CacheRequest, CacheResult, HealthRead, HealthRequest, ReadCache};
 use super::wire::DatacenterRequest;
 use crate::encoding::CachedRead;
 
@@ -74,6 +74,38 @@ impl Api {
             rows.filter_map(|row| Some((row.name.into(), row.datacenters.parse().ok()?))).collect()
         })?;
         Ok(Some(FailoverPolicies { by_name, index: response.meta.index }))
+    }
+
+    /// Serves a blocking or `?cached` read of `service` from a client agent's subscription.
+    pub(super) async fn read_subscribed(
+        &self,
+        context: &RequestContext,
+        service: &ServiceName,
+    ) -> HealthRead {
+        let Some(cache) = &self.read_cache else {
+            return HealthRead::Declined;
+        };
+        let index = context.index.filter(|index| *index > Index::ZERO);
+        let is_cached = context.cache.is_some();
+        let may_lag =
+            (index.is_some() || is_cached) && context.consistency != Consistency::Consistent;
+        // The subscription's server may lag behind the one that did not know the token.
+        let was_unknown = context
+            .token
+            .as_ref()
+            .is_some_and(|token| self.access().unknown_tokens.contains(token));
+        if !may_lag || was_unknown || self.is_remote(context) || context.peer.is_some() {
+            return HealthRead::Declined;
+        }
+
+        let request = HealthRequest {
+            service: service.clone(),
+            token: context.token.clone(),
+            index,
+            wait: self.wait_time(context),
+            is_cached,
+        };
+        cache.read_health(request).await
     }
 
     /// Serves a read from the cache. Returns `None` if the caller must forward the read instead.

@@ -83,7 +83,9 @@ pub use self::keyring::{
 };
 pub use self::method::{Enforcement, Lookup, Read, Row, Write};
 pub use self::multi_error::multi_error;
-pub use self::read_cache::{CacheRequest, CacheResult, MIN_READ_INTERVAL, ReadCache};
+pub use self::read_cache::{
+    CacheRequest, CacheResult, HealthRead, HealthRequest, MIN_READ_INTERVAL, ReadCache,
+};
 pub use self::response::{AnyResponse, Encoder, ReadResponse, RowIter, encoder};
 pub use self::rpc::{MethodEntry, RpcService, read, write};
 pub use self::selection::{HealthFilter, instances_of};

@@ -8,7 +8,7 @@ use serde::Serialize;
 use herald_acl::{Permission, Permissions, Resource, Viewer};
 use herald_store::Scope;
 use herald_store::State;
-use herald_types::{Datacenter, RequestContext};
+use herald_types::{Datacenter, RequestContext, ServiceName};
 
 use super::error::MethodError;
 use super::server::Server;
@@ -105,6 +105,12 @@ pub trait Read: Sized + Send + Sync + 'static {
         true
     }
 
+    /// Returns a service if the rows depend only on its instances, their nodes and their checks. A
+    /// client agent can then compute them from its subscription.
+    fn subscribed_service(&self) -> Option<&ServiceName> {
+        None
+    }
+
     /// Returns whether Consul's servers cannot answer this read. An agent that forwards the read to
     /// them then fetches their whole catalog and computes the rows itself.
     fn needs_full_catalog_from_consul(&self) -> bool {
@@ -132,6 +138,8 @@ pub(super) trait AnyRead: Any + Send + Sync {
     fn check(&mut self, state: &State, viewer: &Viewer) -> Result<(), MethodError>;
     /// See [`Read::estimated_rows`].
     fn row_estimate(&self, state: &State) -> usize;
+    /// See [`Read::subscribed_service`].
+    fn service(&self) -> Option<&ServiceName>;
     /// See [`Read::needs_full_catalog_from_consul`].
     fn needs_full_catalog(&self) -> bool;
 }
@@ -173,6 +181,10 @@ impl<M: Read> AnyRead for M {
 
     fn row_estimate(&self, state: &State) -> usize {
         self.estimated_rows(state)
+    }
+
+    fn service(&self) -> Option<&ServiceName> {
+        self.subscribed_service()
     }
 
     fn needs_full_catalog(&self) -> bool {

@@ -1,13 +1,15 @@
 //! The cache from which the API serves `?cached` reads, on client agents and for remote datacenters.
-//! The agent provides it.
+//! A client agent also serves blocking queries for health from it. The agent provides it.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use herald_rpc::BoxFuture;
-use herald_types::{Datacenter, Index};
+use herald_store::State;
+use herald_types::{Datacenter, Index, ServiceName, TokenSecret};
 
 use super::error::MethodError;
 use crate::encoding::{CachedRead, ReadMeta};
@@ -21,6 +23,36 @@ pub trait ReadCache: Debug + Send + Sync {
     /// Returns the cached response to a read whose token has been authorized, once its Raft index
     /// exceeds that of the request or the wait times out.
     fn read(&self, request: CacheRequest) -> BoxFuture<'_, CacheResult>;
+
+    /// Returns the instances of a service of the local datacenter from the agent's subscription,
+    /// once their index differs from that of the request or the wait times out.
+    fn read_health(&self, request: HealthRequest) -> BoxFuture<'_, HealthRead>;
+}
+
+/// A read of a service's health that need not be consistent.
+#[derive(Debug)]
+pub struct HealthRequest {
+    /// The service.
+    pub service: ServiceName,
+    /// The caller's token.
+    pub token: Option<TokenSecret>,
+    /// The Raft index of a blocking query, which is not zero.
+    pub index: Option<Index>,
+    /// Maximum time to block.
+    pub wait: Duration,
+    /// Whether the read is `?cached`, and so is answered even while no server has a leader.
+    pub is_cached: bool,
+}
+
+/// The result of [`ReadCache::read_health`].
+#[derive(Debug)]
+pub enum HealthRead {
+    /// A state with just the instances that the token may read.
+    Served(Arc<State>, ReadMeta),
+    /// The read must go to the servers, for the rest of its wait.
+    Declined,
+    /// The token has changed or is invalid, so the read must go to the servers without blocking.
+    TokenChanged,
 }
 
 /// A read that the caller allows to be served from a [`ReadCache`].

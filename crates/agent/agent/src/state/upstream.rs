@@ -10,7 +10,9 @@ use herald_agent_cache::{AgentCache, CacheError, CacheKey, Failovers};
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::methods::catalog::ListDatacenters;
 use herald_api::methods::query::ExecuteRequest;
-use herald_api::{Api, CacheRequest, CacheResult, MethodError, ReadCache, TokenKind};
+use herald_api::{
+    Api, CacheRequest, CacheResult, HealthRead, HealthRequest, MethodError, ReadCache, TokenKind,
+};
 use herald_dns::Datacenters;
 use herald_dns::upstream::{
     Cluster, FetchMode, NameCache, PreparedQueryCall, RemoteCatalog, UpstreamError, UpstreamFuture,
@@ -165,6 +167,15 @@ impl ReadCache for CachedReads {
                 Some(cache) => cache.read(request).await,
                 // Without a cache, the API forwards the read as usual.
                 None => Ok(None),
+            }
+        })
+    }
+
+    fn read_health(&self, request: HealthRequest) -> BoxFuture<'_, HealthRead> {
+        Box::pin(async move {
+            match &self.local {
+                Some(cache) => cache.read_health(&request).await,
+                None => HealthRead::Declined,
             }
         })
     }

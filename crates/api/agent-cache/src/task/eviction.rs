@@ -26,7 +26,7 @@ const MAX_IDLE: Duration = Duration::from_secs(600);
 const MAX_ADDRESS_IDLE: Duration = Duration::from_secs(30);
 /// Time after which an unused cached response is removed, as in Consul. A response that is polled
 /// is removed after `MAX_IDLE` instead.
-const MAX_RESPONSE_IDLE: Duration = Duration::from_secs(72 * 3_600);
+pub(crate) const MAX_RESPONSE_IDLE: Duration = Duration::from_secs(72 * 3_600);
 /// When the entry limit is reached, 1/64 of the entries are evicted at once, so that the least
 /// recently used entry need not be searched for on every insert.
 const EVICTION_DIVISOR: usize = 64;

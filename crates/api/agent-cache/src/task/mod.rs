@@ -30,6 +30,7 @@ use herald_subscription::Channel;
 use herald_subscription::protocol::HEARTBEAT_INTERVAL;
 use herald_types::{Index, SERVERS_SERVICE};
 
+pub(super) use self::eviction::MAX_RESPONSE_IDLE;
 use self::fetches::Waiters;
 use self::subscribed::Mode;
 use super::catalog::{PartialCatalog, UpdateError};

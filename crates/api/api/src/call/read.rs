@@ -1,12 +1,15 @@
 //! The steps of a read or a lookup: routing, authorization, ensuring consistency, blocking, reading and
 //! redaction.
 
+use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
 
 use herald_acl::{Permissions, Viewer};
 use herald_rpc::BoxFuture;
+use herald_runtime::clock;
 use herald_store::catalog::WatchKey;
 use herald_store::{Phase, Scope, State};
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
@@ -17,6 +20,7 @@ use crate::encoding::{Cacheable, Origin, ResponseCache, RowSource, Rows};
 use crate::error::MethodError;
 use crate::forward::Forwarder;
 use crate::method::{AnyRead, Lookup, Read};
+use crate::read_cache::HealthRead;
 use crate::response::{AnyResponse, ReadResponse};
 use crate::server::{ReadMeta, Server};
 use crate::wire::{decode, encode};
@@ -282,6 +286,26 @@ impl Api {
         request: &[u8],
     ) -> Result<RemoteRead, MethodError> {
         self.authorize_cached(context).await?;
+
+        let mut remainder = Cow::Borrowed(context);
+        if let Some(service) = method.service() {
+            let deadline = clock::now() + self.config.wait_time(context);
+            match self.read_subscribed(context, service).await {
+                HealthRead::Served(state, meta) => {
+                    return Ok(RemoteRead { source: RowSource::State(state), meta });
+                }
+                HealthRead::Declined => match deadline.saturating_duration_since(clock::now()) {
+                    // A wait of zero would mean the default.
+                    Duration::ZERO => remainder.to_mut().index = None,
+                    wait => remainder.to_mut().wait = Some(wait),
+                },
+                HealthRead::TokenChanged => {
+                    remainder.to_mut().index = None;
+                    remainder.to_mut().cache = None;
+                }
+            }
+        }
+        let context = &*remainder;
 
         // Consul's servers cannot answer the console's health reads or a filtered list of services.
         // `forward_read` computes those from the full catalog. The cache holds only unchanged

@@ -10,8 +10,8 @@
 //!
 //! **Invariant**: a cached response equals a fresh encoding at the index that is reported with it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use herald_acl::{Permission, Permissions, Resource};
 use herald_runtime::clock;
 use herald_runtime::conn_limit::quota::SharedBytes;
 use herald_runtime::metrics::{Metrics, metrics, set_count};
-use herald_store::{Reader, Scope};
+use herald_store::{Reader, Scope, State};
 use herald_types::Index;
 use herald_wire::response_field;
 
@@ -108,6 +108,8 @@ enum Version {
     /// comparison. The index does not identify the rows, because indexes start over when a cluster
     /// is replaced.
     Forwarded { response: Bytes, rows_at: usize },
+    /// A state that a client agent has built from a server's rows. Only its address is compared.
+    Built(Weak<State>),
 }
 
 /// What is needed to decide whether a response answers a request, without parsing the request.
@@ -197,7 +199,12 @@ impl Identity {
                     own_bytes: if is_shared { 0 } else { bytes.len() },
                 })
             }
-            _ => None,
+            (Origin::Remote { token, .. }, RowSource::State(state)) => Some(Self {
+                key: Audience::Token(token.as_deref().unwrap_or_default()).key(form),
+                version: Version::Built(Arc::downgrade(state)),
+                own_bytes: 0,
+            }),
+            (Origin::Local(_), RowSource::Forwarded(_)) => None,
         }
     }
 }
@@ -229,6 +236,9 @@ impl<T> Entry<T> {
                 // A higher index alone could be that of a cluster that has since been replaced, so
                 // the entry must also have been stored after the read.
                 is_newer && self.stored_at > read_at
+            }
+            (Version::Built(cached), Version::Built(read)) => {
+                cached.ptr_eq(read) || (is_newer && self.stored_at > read_at)
             }
             _ => false,
         };
@@ -374,6 +384,7 @@ impl<T: Cacheable> ResponseCache<T> {
             // An estimate for the names in the scopes and the permissions, which occur in the key
             // too.
             Version::Local(_) => 2 * key.len(),
+            Version::Built(_) => size_of::<State>(),
         };
         let size = ENTRY_OVERHEAD_BYTES + key.len() + retained_bytes + response.size();
         *slot.latest.lock() = Some(Arc::new(Entry {

@@ -18,9 +18,8 @@ const MAX_RESPONSES: usize = 500;
 /// Maximum total size of the responses, in bytes.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 /// A response that a blocking query keeps up to date counts as current if a server has responded
-/// within this time. The time is a little longer than the two seconds between the agent's
-/// heartbeats to the servers.
-const HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
+/// within this time. The time is a little longer than the two seconds between heartbeats.
+pub const HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 
 /// A read as it is sent to the servers. Callers with different tokens never share a response.
 #[derive(derive_more::Debug, PartialEq, Eq, Hash)]

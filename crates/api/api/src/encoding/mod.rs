@@ -11,6 +11,6 @@ mod meta;
 mod rows;
 
 pub use self::cache::{Cacheable, Identity, ResponseCache};
-pub use self::forwarded::{CachedRead, CachedResponse, ForwardedResponses};
+pub use self::forwarded::{CachedRead, CachedResponse, ForwardedResponses, HEARTBEAT_GRACE};
 pub use self::meta::ReadMeta;
 pub use self::rows::{EncodeError, Encoding, Origin, RowSource, Rows};

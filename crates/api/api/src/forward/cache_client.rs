@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use herald_subscription::Channel;
+use herald_subscription::{Channel, Subscription};
 use herald_types::{Datacenter, RequestContext, TokenSecret};
 
 use super::Forwarder;
@@ -69,6 +69,14 @@ impl CacheClient {
         let callers = self.forwarder.servers.callers(context);
         let caller = if wait.is_some() { &callers.stale_queries } else { &callers.calls };
         self.forwarder.send_hedged(caller, context, wait.unwrap_or_default(), method, request).await
+    }
+
+    /// Returns a client agent's subscription in its own datacenter.
+    pub fn local_subscription(&self) -> Option<Subscription> {
+        if self.datacenter.is_some() {
+            return None;
+        }
+        self.forwarder.subscription.clone()
     }
 
     /// Adds a channel for `token` to this agent's subscription in the datacenter. Returns `None` on a

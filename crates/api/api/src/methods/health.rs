@@ -2,7 +2,7 @@
 
 use herald_store::catalog::{CheckEntry, Instance, NodeEntry, WatchKey};
 use herald_store::{Scope, State};
-use herald_types::{Datacenter, NodeName, Status, StatusError};
+use herald_types::{Datacenter, NodeName, ServiceName, Status, StatusError};
 
 use super::redact::{can_read_instance, read_whole_catalog};
 use super::select::{ServiceSelector, node_name, node_row_permissions, node_scopes_if_hidden};
@@ -89,6 +89,14 @@ impl Read for ServiceNodes {
             }
             row
         })
+    }
+
+    fn subscribed_service(&self) -> Option<&ServiceName> {
+        // Only servers have the coordinates, and the times at which checks have changed.
+        if self.service.selection.near.is_some() || self.include_unreachable {
+            return None;
+        }
+        self.service.name.as_ref()
     }
 
     /// Filters a forwarded response by health again, because Consul's servers do so only since

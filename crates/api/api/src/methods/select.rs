@@ -14,7 +14,7 @@ use crate::{MethodError, Permission, Permissions, Resource};
 #[derive(Debug)]
 pub(super) struct ServiceSelector {
     /// `None` if no instance can match.
-    name: Option<ServiceName>,
+    pub(super) name: Option<ServiceName>,
     /// Whether the request is for the service's proxies or gateways, which herald does not have.
     pub(super) is_mesh_request: bool,
     pub(super) selection: Selection,
