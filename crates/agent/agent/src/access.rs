@@ -74,11 +74,13 @@ pub(super) fn warn_about_mismatch(config: &Config, lan: &Pool, tasks: &Tasks) {
     });
 }
 
-/// Applies the permissions of the DNS token to DNS, now and whenever they change.
+/// Applies the permissions of the DNS token to DNS, now and whenever they change. Until they are
+/// known, DNS may answer from restored names for `restored_names_ttl`.
 pub(super) fn restrict_dns(
     api: &Api,
     reloader: &Arc<Reloader>,
     freshness: &Arc<Freshness>,
+    restored_names_ttl: Option<Duration>,
     tasks: &Tasks,
 ) {
     // Start the watch even if ACLs are disabled on this agent. The servers may have ACLs enabled,
@@ -92,6 +94,15 @@ pub(super) fn restrict_dns(
     let reloader = Arc::clone(reloader);
     let freshness = Arc::clone(freshness);
     tasks.spawn_named("dns-access", async move {
+        if let Some(ttl) = restored_names_ttl {
+            // No rules are needed, because servers have filtered all cached names for this token.
+            reloader.set_dns_access(Access::new(None)).await;
+            freshness.set_access_known();
+            if tokio::time::timeout(ttl, permissions.changed()).await.is_err() {
+                reloader.set_dns_access(Access::Unavailable).await;
+            }
+            permissions.mark_changed();
+        }
         while permissions.changed().await.is_ok() {
             let resolved = permissions.borrow_and_update().clone();
             let access = match resolved {

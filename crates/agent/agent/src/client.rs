@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_agent_cache::AgentCache;
+use herald_acl::DownPolicy;
+use herald_agent_cache::{AgentCache, ViewFile};
 use herald_api::{Api, Servers};
 use herald_config::Config;
 use herald_dns::Freshness;
@@ -18,7 +19,7 @@ use herald_gossip::pool::Pool;
 use herald_gossip::tags::{Server, is_non_herald_server};
 use herald_local::Local;
 use herald_runtime::metrics::Metrics;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::{Reader, open_client};
 use herald_types::{Datacenter, Member, MemberStatus};
 
@@ -34,11 +35,13 @@ pub(super) struct ClientState {
     pub(super) reader: Reader,
     /// Always set here, since only a server's API cannot start this cache.
     pub(super) cache: Option<AgentCache>,
+    /// If names were restored, how long their token stays valid.
+    pub(super) restored_names_ttl: Option<Duration>,
 }
 
 /// Opens an API that forwards to the servers in the LAN pool, and starts the cache that feeds DNS.
 /// herald and Consul servers are treated alike.
-pub(super) fn open_api(
+pub(super) async fn open_api(
     config: &Config,
     membership: &Membership,
     freshness: &Arc<Freshness>,
@@ -58,7 +61,10 @@ pub(super) fn open_api(
         freshness.set_last_contact(ago);
         freshness.set_loaded();
     };
-    let cache = AgentCache::start_local(&api, writer, reader.clone(), on_contact, metrics, tasks);
+    let file = open_view_file(config, &api).await;
+    let restored_names_ttl = file.as_ref().and_then(ViewFile::valid_for);
+    let cache =
+        AgentCache::start_local(&api, writer, reader.clone(), on_contact, file, metrics, tasks);
 
     let cache_handle = cache.clone();
     watch_servers(&membership.lan, config, tasks, move |current| {
@@ -72,7 +78,19 @@ pub(super) fn open_api(
             cache.servers_changed();
         }
     });
-    ClientState { api, reader, cache }
+    ClientState { api, reader, cache, restored_names_ttl }
+}
+
+/// Opens the file of saved names, unless DNS could never answer from it.
+async fn open_view_file(config: &Config, api: &Api) -> Option<ViewFile> {
+    let needs_servers = config.acl.enabled && config.acl.down_policy == DownPolicy::Deny;
+    if config.dns.is_none() || !config.dns_options.allow_stale || needs_servers {
+        return None;
+    }
+    let directory = config.identity.state_dir()?;
+    let max_age = config.dns_options.max_stale;
+    let api = api.clone();
+    spawn_blocking(move || ViewFile::open(&directory, max_age, move || api.dns_token())).await.ok()
 }
 
 /// Waits until a restarted client agent knows a server again, for at most [`REJOIN_TIMEOUT`].

@@ -42,6 +42,7 @@ mod source;
 mod task;
 #[cfg(test)]
 mod tests;
+mod view_file;
 mod watcher;
 
 use std::sync::Arc;
@@ -53,7 +54,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use herald_api::encoding::ForwardedResponses;
 use herald_api::{Api, HealthRead, HealthRequest, MethodError};
 use herald_runtime::metrics::Metrics;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, named};
 use herald_store::partial::{AbsentNames, Presence};
 use herald_store::{Reader, Writer};
 use herald_types::Datacenter;
@@ -65,6 +66,7 @@ use self::health::HealthViews;
 pub use self::key::CacheKey;
 use self::servers::ServerSource;
 use self::task::{CacheTask, Dependencies, EntryRequest, RequestKind};
+pub use self::view_file::ViewFile;
 
 /// Capacity of the cache task's request queue.
 const MAX_QUEUED_REQUESTS: usize = 4_096;
@@ -88,12 +90,14 @@ impl AgentCache {
     /// `writer`. Returns `None` on a server, which holds the whole catalog.
     ///
     /// Each time a server responds, `on_contact` receives the time since that server last heard from
-    /// the leader.
+    /// the leader. If none responds soon after the start, it receives the age of the names that were
+    /// restored from `file`.
     pub fn start_local(
         api: &Api,
         writer: Writer,
         reader: Reader,
         on_contact: impl Fn(Duration) + Send + Sync + 'static,
+        file: Option<ViewFile>,
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Option<Self> {
@@ -102,7 +106,7 @@ impl AgentCache {
         let health_views = Some(HealthViews::new(client.local_subscription()?, tasks));
         let source = Arc::new(ServerSource(client));
         let dependencies =
-            Dependencies { writer, reader, source, on_contact: Arc::new(on_contact) };
+            Dependencies { writer, reader, source, on_contact: Arc::new(on_contact), file };
         Some(Self { health_views, ..Self::start(Config::default(), dependencies, metrics, tasks) })
     }
 
@@ -120,7 +124,7 @@ impl AgentCache {
     ) -> Result<Self, MethodError> {
         let source = Arc::new(ServerSource(api.cache_client(Some(datacenter))?));
         let dependencies =
-            Dependencies { writer, reader, source, on_contact: Arc::new(on_contact) };
+            Dependencies { writer, reader, source, on_contact: Arc::new(on_contact), file: None };
         // Use a throwaway registry: the agent's cache metrics cover only its own datacenter.
         Ok(Self::start(Config::remote(), dependencies, &Metrics::new(), tasks))
     }
@@ -137,7 +141,7 @@ impl AgentCache {
             responses: cache_task.responses.clone(),
             health_views: None,
         };
-        tasks.spawn_named("agent-cache", cache_task.run(receiver));
+        tasks.spawn_draining(named("agent-cache", cache_task.run(receiver)));
         cache
     }
 

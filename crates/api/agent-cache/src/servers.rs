@@ -17,7 +17,7 @@ use herald_store::catalog::Catalog;
 use herald_store::catalog::fragment::Fragment;
 use herald_store::catalog::state::AddressOwner;
 use herald_subscription::Channel;
-use herald_types::{Consistency, Index, NodeName, RequestContext, ServiceName};
+use herald_types::{Consistency, Index, NodeName, RequestContext, ServiceName, TokenSecret};
 
 use super::key::CacheKey;
 use super::source::{CacheSource, EntryContent, EntryUpdate, ReadOptions, UpdateFuture};
@@ -52,8 +52,12 @@ impl CacheSource for ServerSource {
         self.0.take_server_changed()
     }
 
+    fn token(&self) -> Option<TokenSecret> {
+        self.0.own_context().token
+    }
+
     fn channel(&self) -> Option<Channel> {
-        self.0.channel(self.0.own_context().token)
+        self.0.channel(self.token())
     }
 
     fn translates_to_wan(&self) -> bool {

@@ -13,7 +13,7 @@ use herald_store::catalog::Catalog;
 use herald_store::catalog::state::AddressOwner;
 use herald_store::delta::InstanceName;
 use herald_subscription::Channel;
-use herald_types::{Consistency, Index, Node};
+use herald_types::{Consistency, Index, Node, TokenSecret};
 
 use super::key::CacheKey;
 
@@ -87,6 +87,11 @@ pub(crate) trait CacheSource: Send + Sync + 'static {
 
     /// Returns whether calls have moved to another server since this was last called.
     fn take_server_changed(&self) -> bool;
+
+    /// Returns the current DNS token.
+    fn token(&self) -> Option<TokenSecret> {
+        None
+    }
 
     /// Adds a channel with the DNS token to the agent's subscription, if it can have one.
     fn channel(&self) -> Option<Channel>;

@@ -1,11 +1,14 @@
-//! The methods of the API that concern the agent's cache: those that fill the cache, and the one
-//! that reads from it.
+//! The methods of the API that concern the agent's cache: those that fill the cache, and those
+//! that read from it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use herald_acl::TokenKind;
-use herald_types::{Consistency, Datacenter, Failover, Index, RequestContext, ServiceName};
+use herald_acl::object::Digest;
+use herald_types::{
+    Consistency, Datacenter, Failover, Index, RequestContext, ServiceName, Timestamp,
+};
 
 use super::call::{Api, Route};
 use super::error::{MethodError, RemoteError};
@@ -24,7 +27,30 @@ pub struct FailoverPolicies {
     pub index: Index,
 }
 
+/// The token with which an agent caches names, without its secret.
+#[derive(Clone, Debug, Default)]
+pub struct DnsToken {
+    /// A hash of the secret, the datacenter, and whether ACLs are enabled.
+    pub digest: String,
+    /// When it expires, where zero is never. `None` unless the servers have confirmed the token.
+    pub expires: Option<Timestamp>,
+}
+
 impl Api {
+    /// Describes the DNS token of a client agent.
+    pub fn dns_token(&self) -> DnsToken {
+        let token = self.access().tokens.get(TokenKind::Dns);
+        let has_acls = self.access().config.enabled;
+        let expires = if has_acls {
+            self.tokens.watched(token.as_ref()).map(|permissions| permissions.expires)
+        } else {
+            Some(Timestamp::default())
+        };
+        let secret = token.as_deref().unwrap_or_default();
+        let digest = Digest::of(&format!("{} {has_acls} {secret}", self.datacenter()));
+        DnsToken { digest: digest.to_string(), expires }
+    }
+
     /// Sets the cache for `?cached` reads. Earlier clones, such as the one that fills the cache, keep
     /// forwarding these reads.
     #[must_use]

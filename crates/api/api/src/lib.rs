@@ -32,8 +32,8 @@
 //! # Client agents and remote datacenters
 //!
 //! A client agent does not hold the catalog, and no agent holds that of another datacenter. In both
-//! cases the crate `herald-agent-cache` reads each name once and then watches it, through a
-//! `CacheClient`. It also serves `?cached` reads, as a `ReadCache`. A client agent reaches other
+//! cases the crate `herald-agent-cache` watches each name through a `CacheClient`. It also serves
+//! `?cached` reads and blocking queries for health, as a `ReadCache`. A client agent reaches other
 //! datacenters through its own servers, whose `WanRouter` has one `Forwarder` per datacenter.
 //!
 //! # Invariants
@@ -70,7 +70,7 @@ mod server;
 
 pub use self::authorize::{DRY_RUN_REVIEW_INTERVAL, DnsPermissions};
 pub use self::auto_encrypt::AutoEncrypt;
-pub use self::cache::FailoverPolicies;
+pub use self::cache::{DnsToken, FailoverPolicies};
 pub use self::call::Api;
 pub use self::call::read::PreparedRead;
 pub use self::config::{Config, Limits};

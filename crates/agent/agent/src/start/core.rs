@@ -1,6 +1,7 @@
 //! The first stage: opens a server's storage, and starts gossip, the shared state and DNS.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use herald_api::{Api, methods};
 use herald_config::Config;
@@ -38,6 +39,8 @@ pub(super) struct Core<'a> {
     pub(super) readiness: Option<Arc<Readiness>>,
     /// The staleness of the state that DNS serves.
     pub(super) freshness: Arc<dns::Freshness>,
+    /// If a client agent has restored saved names, how long their token stays valid.
+    pub(super) restored_names_ttl: Option<Duration>,
     /// `None` if DNS is disabled.
     pub(super) dns: Option<dns::Handle>,
     /// `None` if DNS is disabled.
@@ -97,6 +100,7 @@ impl<'a> Core<'a> {
             raft: opened.raft,
             readiness: opened.readiness,
             freshness: opened.freshness,
+            restored_names_ttl: opened.restored_names_ttl,
             dns: opened.dns.as_ref().map(|handles| handles.handle.clone()),
             explainer: opened.dns.as_ref().map(|handles| handles.explainer.clone()),
         };

@@ -76,7 +76,7 @@ pub(super) fn start(
     networks::watch_interfaces(&reloader, tasks);
     statsd::start(&config.statsd, core.metrics, tasks);
     if core.dns.is_some() {
-        access::restrict_dns(&core.api, &reloader, &core.freshness, tasks);
+        access::restrict_dns(&core.api, &reloader, &core.freshness, core.restored_names_ttl, tasks);
     }
     certificates::start(config, lan, core.metrics, tasks);
     Management { request_limiter, reloader, control }

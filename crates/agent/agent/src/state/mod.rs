@@ -5,6 +5,7 @@ mod upstream;
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use herald_agent_cache::Failovers;
 use herald_api::{Api, Capacity};
@@ -36,6 +37,8 @@ pub(super) struct StateHandles {
     pub(super) dns: Option<dns_setup::DnsHandles>,
     /// Whether a server's state is complete. `None` on a client agent.
     pub(super) readiness: Option<Arc<Readiness>>,
+    /// If a client agent has restored saved names, how long their token stays valid.
+    pub(super) restored_names_ttl: Option<Duration>,
 }
 
 /// The storage and DNS server that a server opens before it joins any gossip pool.
@@ -110,7 +113,7 @@ pub(super) async fn open(
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<StateHandles, StartError> {
-    // A client agent has no storage. It starts DNS only now, because DNS answers from a cache that
+    // A client agent has no Raft log. It starts DNS only now, because DNS answers from a cache that
     // is filled from the servers in the pool.
     let Some(server) = server else {
         return open_client(config, membership, metrics, layers).await;
@@ -172,6 +175,7 @@ pub(super) async fn open(
         freshness: server.freshness,
         dns: server.dns,
         readiness: Some(readiness),
+        restored_names_ttl: None,
     })
 }
 
@@ -184,10 +188,15 @@ async fn open_client(
 ) -> Result<StateHandles, StartError> {
     let freshness = Arc::new(dns::Freshness::new());
     let tasks = &layers.middle;
-    let ClientState { api, reader, cache } =
-        client::open_api(config, membership, &freshness, metrics, tasks);
+    let ClientState { api, reader, cache, restored_names_ttl } =
+        client::open_api(config, membership, &freshness, metrics, tasks).await;
 
     let failovers = Failovers::start(&api, tasks);
+    if restored_names_ttl.is_some() {
+        // The policies are otherwise loaded with the first name that DNS has to fetch.
+        let failovers = failovers.clone();
+        tasks.spawn(async move { failovers.load().await });
+    }
     let policies = dns::upstream::Failovers::Replica(failovers.policies());
     let cluster: Arc<dyn Cluster> = Arc::new(ApiCluster::new(api.clone(), Some(failovers)));
     let upstream = match &cache {
@@ -214,7 +223,15 @@ async fn open_client(
         datacenters,
     };
     let dns = dns_setup::start(config, data, metrics, &layers.front).await?;
-    Ok(StateHandles { api, reader, raft: None, readiness: None, freshness, dns })
+    Ok(StateHandles {
+        api,
+        reader,
+        raft: None,
+        readiness: None,
+        freshness,
+        dns,
+        restored_names_ttl,
+    })
 }
 
 /// Applies the memory limits to a server, at startup and on reload.

@@ -8,8 +8,7 @@ use herald_runtime::clock;
 use herald_runtime::simulation::rare_branch;
 use herald_subscription::protocol::HEARTBEAT_INTERVAL;
 
-use super::subscribed::Mode;
-use super::{CacheTask, is_pinned};
+use super::{CacheTask, Mode, is_pinned};
 use crate::catalog::UpdateError;
 use crate::key::CacheKey;
 use crate::shared::READ_TIMEOUT;

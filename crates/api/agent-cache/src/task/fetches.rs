@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
 use herald_api::MethodError;
 use herald_runtime::clock;
 use herald_store::partial::Presence;
 use herald_types::{Consistency, Index};
 
-use super::subscribed::Mode;
-use super::{CacheTask, EntryRequest, Reply, RequestKind};
+use super::request::{EntryRequest, Reply, RequestKind};
+use super::{CacheTask, Mode};
 use crate::error::CacheError;
 use crate::fetch_limiter::FetchLimiter;
 use crate::key::CacheKey;
@@ -26,20 +26,6 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the subscription has to deliver a new name, before the name is also read with a call.
 /// A call tries other servers, and reports why it fails.
 const SUBSCRIPTION_HEAD_START: Duration = Duration::from_millis(300);
-
-/// The callers waiting for one fetch.
-#[derive(Debug, Default)]
-pub(super) struct Waiters {
-    /// Callers that the fetch in flight will answer.
-    current: Vec<Reply>,
-    /// Callers that need a fresh result but arrived after the fetch had started. They wait for
-    /// another fetch.
-    next: Vec<Reply>,
-    /// Whether the permissions changed after the fetch had started, so that its result is unusable.
-    is_invalidated: bool,
-    /// Cancels the fetch when dropped.
-    fetch: Option<DropGuard>,
-}
 
 impl CacheTask {
     pub(super) fn handle_request(&mut self, request: EntryRequest) {
@@ -235,9 +221,14 @@ impl CacheTask {
         update: EntryUpdate,
     ) -> Result<Presence, CacheError> {
         let last_contact = update.last_contact;
+        let is_newer = self.entries.get(cache_key).is_none_or(|entry| entry.index < update.index);
         let presence = self
             .apply_update(cache_key, update)
             .map_err(|error| CacheError::InvalidResponse(error.to_string()))?;
+        let is_node_or_address = matches!(cache_key, CacheKey::Node(_) | CacheKey::Address(_));
+        if is_newer && is_node_or_address && self.mode != Mode::BlockingQueries {
+            self.ahead.insert(cache_key.clone());
+        }
         if self.nonexistent.contains(cache_key) {
             // Until the subscription confirms the entry, this spares the servers the next lookups.
             self.missing.put(cache_key.clone(), clock::now());

@@ -5,6 +5,9 @@
 
 mod eviction;
 mod fetches;
+mod request;
+mod saver;
+mod saving;
 mod subscribed;
 mod updates;
 
@@ -14,7 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -28,18 +31,19 @@ use herald_store::partial::{AbsentNames, Presence};
 use herald_store::{Reader, Writer};
 use herald_subscription::Channel;
 use herald_subscription::protocol::HEARTBEAT_INTERVAL;
-use herald_types::{Index, SERVERS_SERVICE};
+use herald_types::{Index, SERVERS_SERVICE, TokenSecret};
 
 pub(super) use self::eviction::MAX_RESPONSE_IDLE;
-use self::fetches::Waiters;
-use self::subscribed::Mode;
+use self::request::Waiters;
+pub(super) use self::request::{EntryRequest, RequestKind};
+use self::saver::{SAVE_INTERVAL, SERVER_GRACE, Saver};
 use super::catalog::{PartialCatalog, UpdateError};
 use super::config::Config;
-use super::error::CacheError;
 use super::fetch_limiter::FetchLimiter;
 use super::key::CacheKey;
 use super::shared::{FetchKey, ReadReport, Shared};
 use super::source::CacheSource;
+use super::view_file::ViewFile;
 use super::watcher::EntryWatcher;
 
 /// Interval between scans for unused entries.
@@ -69,27 +73,8 @@ pub(super) struct Dependencies {
     pub(super) reader: Reader,
     pub(super) source: Arc<dyn CacheSource>,
     pub(super) on_contact: ContactCallback,
-}
-
-type Reply = oneshot::Sender<Result<Presence, CacheError>>;
-
-/// A request for one name.
-#[derive(Debug)]
-pub(super) struct EntryRequest {
-    pub(super) key: CacheKey,
-    pub(super) kind: RequestKind,
-    pub(super) reply: Reply,
-}
-
-/// What a caller needs to know about a name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RequestKind {
-    /// Whether the name exists; a cached result is enough.
-    Cached,
-    /// Whether the name exists, as confirmed by the leader.
-    Fresh,
-    /// Whether the name exists; in either case it gets an entry, which notices when that changes.
-    Watched,
+    /// `None` if the names are not saved.
+    pub(super) file: Option<ViewFile>,
 }
 
 /// The bookkeeping for one entry.
@@ -108,6 +93,17 @@ struct Entry {
     last_used: Instant,
     /// Stops the entry's watcher when dropped. `None` for a name on the subscription.
     watcher: Option<DropGuard>,
+}
+
+/// How the entries of names are kept up to date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// Each has a watcher, because there is no subscription.
+    BlockingQueries,
+    /// The subscription has no server with a leader, or has yet to catch up.
+    Interrupted,
+    /// The subscription brings each change.
+    Current,
 }
 
 metrics! {
@@ -131,7 +127,14 @@ pub(super) struct CacheTask {
     was_stale: bool,
     /// Watches the name of each entry, and of some fetches. `None` if there is no subscription.
     channel: Option<Channel>,
+    /// The token of `channel`.
+    token: Option<TokenSecret>,
+    /// The nodes and addresses that a fetch may have put ahead of the subscription.
+    ahead: HashSet<CacheKey>,
     mode: Mode,
+    saver: Option<Saver>,
+    /// The age of the restored names, until DNS has been told of it or of a server's response.
+    restored_age: Option<Duration>,
     entries: HashMap<CacheKey, Entry>,
     /// The entries of names that do not exist, other than `watched` ones and `consul`. They have a
     /// limit of their own, and exist only on the subscription.
@@ -200,6 +203,7 @@ impl CacheTask {
             reports: report_sender,
             wakeup: watch::Sender::new(()),
         };
+        let token = shared.source.token();
         let channel = shared.source.channel();
         let mut task = Self {
             catalog: PartialCatalog::new(dependencies.writer),
@@ -209,6 +213,10 @@ impl CacheTask {
             was_stale: false,
             mode: if channel.is_some() { Mode::Interrupted } else { Mode::BlockingQueries },
             channel,
+            token,
+            ahead: HashSet::new(),
+            saver: None,
+            restored_age: None,
             entries: HashMap::new(),
             nonexistent: HashSet::new(),
             entry_count,
@@ -233,6 +241,9 @@ impl CacheTask {
         if let Ok(servers) = SERVERS_SERVICE.parse() {
             task.start_entry(&CacheKey::Service(servers), Index::ZERO, None);
         }
+        if let Some(file) = dependencies.file {
+            task.use_file(file);
+        }
         task
     }
 
@@ -241,6 +252,9 @@ impl CacheTask {
         let mut invalidations = self.shared.source.invalidations();
         let mut idle_contact = tokio::time::interval(HEARTBEAT_INTERVAL);
         idle_contact.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let started = clock::now();
+        let mut saving = tokio::time::interval_at(started + SAVE_INTERVAL, SAVE_INTERVAL);
+        let stopping = self.tasks.stopping();
         loop {
             let is_idle = self.choose_heartbeat_interval();
             let next_event = async { Some(self.channel.as_mut()?.next().await) };
@@ -253,8 +267,13 @@ impl CacheTask {
                 request = requests.recv() => match request {
                     Some(request) => self.handle_request(request),
                     // Every `AgentCache` handle has been dropped.
-                    None => return,
+                    None => break,
                 },
+                () = stopping.cancelled() => break,
+                _ = saving.tick() => self.save().await,
+                () = tokio::time::sleep_until(started + SERVER_GRACE), if self.restored_age.is_some() => {
+                    self.serve_restored();
+                }
                 // `shared` holds a sender, so this channel never closes.
                 Some(report) = self.reports.recv() => self.handle_report(report),
                 _ = sweep.tick() => self.sweep(),
@@ -265,6 +284,7 @@ impl CacheTask {
             self.missing_count.store(self.missing.len() + nonexistent, Ordering::Relaxed);
             self.entry_count.store(self.entries.len() - nonexistent, Ordering::Relaxed);
         }
+        self.save_before_stopping().await;
     }
 
     fn handle_report(&mut self, report: ReadReport) {
@@ -292,11 +312,20 @@ impl CacheTask {
     fn invalidate(&mut self) {
         self.invalidate_fetches();
         // The token itself may be another one.
+        self.token = self.shared.source.token();
         self.channel = self.shared.source.channel();
         if self.mode != Mode::BlockingQueries {
             self.mode = Mode::Interrupted;
         }
 
+        self.drop_names();
+    }
+
+    /// Removes the entries of all names. At the next save, they leave the file too.
+    fn drop_names(&mut self) {
+        if let Some(saver) = &mut self.saver {
+            saver.start_anew();
+        }
         self.missing = NegativeCache::new(MAX_MISSING, MISSING_TTL);
         let names: Vec<_> = self.entries.keys().filter(|key| !key.is_read()).cloned().collect();
         for cache_key in names {
@@ -337,6 +366,10 @@ impl CacheTask {
     /// Records that all entries are as current as a server with this `last_contact`.
     fn record_contact(&mut self, last_contact: Duration) {
         self.last_response_at = Some(clock::now());
+        self.restored_age = None;
+        if let Some(saver) = &mut self.saver {
+            saver.confirm(last_contact);
+        }
         self.responses.record_contact(last_contact);
 
         let is_stale = last_contact > MAX_LAST_CONTACT;
@@ -406,6 +439,7 @@ impl CacheTask {
     fn remove(&mut self, cache_key: &CacheKey) -> Result<(), UpdateError> {
         self.watched.remove(cache_key);
         self.nonexistent.remove(cache_key);
+        self.ahead.remove(cache_key);
         self.unsubscribe(cache_key);
         self.set_absent(cache_key, false);
         if self.entries.remove(cache_key).is_some() {

@@ -7,25 +7,16 @@
 use std::sync::Arc;
 
 use herald_store::catalog::fragment::Fragment;
-use herald_subscription::protocol::{Contact, HEARTBEAT_INTERVAL, IDLE_HEARTBEAT_INTERVAL, Update};
+use herald_subscription::protocol::{
+    CloseReason, Contact, HEARTBEAT_INTERVAL, IDLE_HEARTBEAT_INTERVAL, Update,
+};
 use herald_subscription::{Batch, Event, Interruption};
 use herald_types::Index;
 
-use super::CacheTask;
+use super::{CacheTask, Mode};
 use crate::catalog::UpdateError;
 use crate::key::CacheKey;
 use crate::source::{EntryContent, EntryUpdate};
-
-/// How the entries of names are kept up to date.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
-    /// Each has a watcher, because there is no subscription.
-    BlockingQueries,
-    /// The subscription has no server with a leader, or has yet to catch up.
-    Interrupted,
-    /// The subscription brings each change.
-    Current,
-}
 
 impl CacheTask {
     pub(super) fn subscribe(&mut self, cache_key: &CacheKey) {
@@ -61,6 +52,10 @@ impl CacheTask {
     }
 
     pub(super) fn handle_event(&mut self, event: Event) {
+        // No invalidation reports a token that is replaced before it was first resolved.
+        if self.shared.source.token() != self.token {
+            return self.invalidate();
+        }
         match event {
             Event::Batch(batch) => self.apply_batch(batch),
             Event::Opened { is_resumed, .. } => {
@@ -79,6 +74,14 @@ impl CacheTask {
                     self.evict(&cache_key);
                 }
                 self.start_over();
+            }
+            // Only restored names can have been read with a token that was never valid in this
+            // process. A later deletion of the token arrives as an invalidation.
+            Event::Interrupted(Interruption::Closed(CloseReason::Refused))
+                if self.last_response_at.is_none() =>
+            {
+                self.mode = Mode::Interrupted;
+                self.drop_names();
             }
             Event::Interrupted(_) => self.mode = Mode::Interrupted,
         }
@@ -120,12 +123,27 @@ impl CacheTask {
             }
         }
 
+        self.renew_overtaken(index);
+
         // Record the contact only after applying, or old data would briefly count as current.
         if has_caught_up {
             self.record_contact(contact.last_contact);
         }
         for cache_key in updated {
             self.answer_from_entry(cache_key);
+        }
+    }
+
+    /// Watches the nodes and addresses anew that were ahead of the subscription, once it has reached
+    /// them. A server does not send the same version twice in a row, so it would not report that a
+    /// fetched version has been changed back.
+    fn renew_overtaken(&mut self, index: Index) {
+        let is_overtaken =
+            |key: &CacheKey| self.entries.get(key).is_some_and(|entry| entry.index <= index);
+        let overtaken: Vec<_> = self.ahead.extract_if(is_overtaken).collect();
+        for cache_key in overtaken {
+            self.unsubscribe(&cache_key);
+            self.subscribe(&cache_key);
         }
     }
 

@@ -5,8 +5,7 @@ use herald_runtime::clock;
 use herald_store::partial::Presence;
 use herald_types::Index;
 
-use super::subscribed::Mode;
-use super::{CacheTask, is_pinned};
+use super::{CacheTask, Mode, is_pinned};
 use crate::catalog::UpdateError;
 use crate::key::CacheKey;
 use crate::shared::MAX_REGRESSIONS;

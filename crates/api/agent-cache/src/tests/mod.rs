@@ -179,7 +179,7 @@ struct TestCache<S = FakeServers> {
     metrics: Metrics,
     /// How many times the cache has reported contact with a server.
     contacts: Arc<AtomicUsize>,
-    _tasks: Tasks,
+    tasks: Tasks,
 }
 
 impl TestCache {
@@ -194,6 +194,10 @@ impl TestCache {
 
 impl<S: CacheSource> TestCache<S> {
     fn with_servers(config: Config, servers: Arc<S>) -> Self {
+        Self::with_file(config, servers, None)
+    }
+
+    fn with_file(config: Config, servers: Arc<S>, file: Option<ViewFile>) -> Self {
         let metrics = Metrics::new();
         let tasks = Tasks::new();
         let (writer, reader) = open_client();
@@ -206,9 +210,10 @@ impl<S: CacheSource> TestCache<S> {
             on_contact: Arc::new(move |_| {
                 count.fetch_add(1, Ordering::Relaxed);
             }),
+            file,
         };
         let cache = AgentCache::start(config, dependencies, &metrics, &tasks);
-        Self { servers, cache, reader, metrics, contacts, _tasks: tasks }
+        Self { servers, cache, reader, metrics, contacts, tasks }
     }
 
     async fn fetch(&self, name: &str) -> Result<Presence, CacheError> {

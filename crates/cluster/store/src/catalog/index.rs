@@ -151,6 +151,11 @@ impl DnsIndex {
         Some(cached.owner.clone())
     }
 
+    /// Like [`DnsIndex::owner_of`] on a client agent, but does not count as a use of the address.
+    pub fn cached_owner_of(&self, ip: IpAddr) -> Option<AddressOwner> {
+        self.owners.as_ref()?.load().get(&ip).map(|cached| cached.owner.clone())
+    }
+
     /// Returns the locality of the node or the instance with this address. A client agent knows
     /// only the nodes and instances that it has cached.
     pub fn locality_of(&self, ip: IpAddr) -> Option<Arc<Locality>> {

@@ -1,25 +1,36 @@
 //! Tests of a cache whose servers have subscriptions.
 
 mod convergence;
+mod restarts;
 
 use herald_store::catalog::WatchKey;
 use herald_store::delta::ServiceDelta;
 use herald_subscription::Subscription;
 use herald_subscription::fixture::TestCluster;
+use herald_types::TokenSecret;
 
 use super::*;
 
-/// Real subscriptions, and calls that read services from the first server.
+/// Real subscriptions, and calls that read services and nodes from the first server.
 struct SubscribedServers {
     cluster: TestCluster,
     subscription: Subscription,
     calls: AtomicUsize,
+    token: Mutex<Option<TokenSecret>>,
+    /// The token of the latest channel.
+    channel_token: Mutex<Option<TokenSecret>>,
 }
 
 impl SubscribedServers {
     fn new(cluster: &TestCluster) -> Arc<Self> {
         let subscription = cluster.subscription();
-        Arc::new(Self { cluster: cluster.clone(), subscription, calls: AtomicUsize::new(0) })
+        Arc::new(Self {
+            cluster: cluster.clone(),
+            subscription,
+            calls: AtomicUsize::new(0),
+            token: Mutex::default(),
+            channel_token: Mutex::default(),
+        })
     }
 
     async fn respond(
@@ -29,11 +40,23 @@ impl SubscribedServers {
     ) -> Result<EntryUpdate, MethodError> {
         self.calls.fetch_add(1, Ordering::Relaxed);
         let server = &self.cluster.servers[0];
-        let name = match key {
-            CacheKey::Service(name) if !server.is_down.load(Ordering::Relaxed) => name,
-            _ => return Err(MethodError::NoServers),
-        };
         let reader = &server.replica.reader;
+        let name = match key {
+            _ if server.is_down.load(Ordering::Relaxed) => return Err(MethodError::NoServers),
+            CacheKey::Service(name) => name,
+            CacheKey::Node(name) => {
+                let index = reader.state().index_of(&WatchKey::NodeServices(name.clone()).into());
+                let node = reader.catalog().node(name).map(|entry| Arc::clone(&entry.node));
+                let content = node.map(EntryContent::Node);
+                return Ok(EntryUpdate {
+                    index,
+                    last_contact: Duration::ZERO,
+                    has_leader: true,
+                    content,
+                });
+            }
+            CacheKey::Address(_) | CacheKey::Read(_) => return Err(MethodError::NoServers),
+        };
         let scope = WatchKey::ServiceHealth(name.clone()).into();
         if reader.state().index_of(&scope) <= options.index {
             drop(tokio::time::timeout(options.wait, reader.watch(&scope).changed()).await);
@@ -60,7 +83,12 @@ impl CacheSource for SubscribedServers {
         false
     }
 
+    fn token(&self) -> Option<TokenSecret> {
+        self.token.lock().clone()
+    }
+
     fn channel(&self) -> Option<Channel> {
+        *self.channel_token.lock() = self.token();
         Some(self.subscription.channel(|| None))
     }
 }
@@ -191,4 +219,35 @@ async fn names_stay_current_while_the_servers_change_to_consul_and_back() {
 
         assert_eq!((world.port("web"), world.calls() > calls), (Some(port), is_consul));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_that_is_set_before_any_server_responds_is_used() {
+    let cluster = TestCluster::start();
+    set_down(&cluster, true);
+    let world = TestCache::with_servers(Config::default(), SubscribedServers::new(&cluster));
+    advance(SECOND).await;
+
+    *world.servers.token.lock() = Some("new".into());
+    set_down(&cluster, false);
+    advance(SECOND * 2).await;
+
+    assert_eq!(world.servers.channel_token.lock().as_deref(), Some("new"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_only_a_read_from_the_leader_has_seen_goes_again() {
+    let (cluster, world) = TestCache::subscribed().await;
+    let node = CacheKey::Node("n2".parse().unwrap());
+    cluster.move_agents_to(1);
+    advance(SECOND).await;
+    assert_eq!(world.cache.fetch(node.clone()).await, Ok(Presence::Missing));
+
+    cluster.register("n2", "db", 80);
+    assert_eq!(world.cache.fetch_fresh(node.clone()).await, Ok(Presence::Present));
+    cluster.deregister("n2");
+    cluster.servers[1].replica.apply_log();
+    advance(SECOND * 3).await;
+
+    assert_eq!(world.cache.fetch(node).await, Ok(Presence::Missing));
 }
