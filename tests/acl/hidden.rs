@@ -55,6 +55,7 @@ GET /v1/catalog/node-services/open?filter=Service==%22$name%22
 GET /v1/health/service/$name?cached
 GET /v1/health/service/open?passing
 GET /v1/health/state/any
+GET /v1/health/changes
 GET /v1/health/state/critical
 GET /v1/prometheus/sd?service=$name
 GET /v1/kv/$name?keys

@@ -41,6 +41,7 @@ Usage: herald catalog <subcommand> [options]
 
 Subcommands:
 
+    changes        Prints instances as they change or go
     datacenters    Lists all known datacenters
     nodes          Lists the nodes of a datacenter
     remove         Removes an instance for good, wherever it is

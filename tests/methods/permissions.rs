@@ -24,7 +24,7 @@ const OPEN: &str = "Catalog.ListDatacenters Coordinate.ListDatacenters Status.Pi
 /// The methods that any valid token may call. Their results are filtered.
 const FILTERED: &str = "Catalog.ListNodes Catalog.ListServices Catalog.ServiceList \
     Catalog.ServiceNodes Catalog.NodeServices Catalog.NodeServiceList Catalog.GatewayServices \
-    Health.ServiceNodes Health.NodeChecks Health.ServiceChecks Health.ChecksInState \
+    Health.ServiceNodes Health.NodeChecks Health.ServiceChecks Health.ChecksInState Health.Changes \
     Coordinate.ListNodes KVS.List KVS.ListKeys Txn.Apply Txn.Read \
     Session.Get Session.List Session.NodeSessions Session.Renew \
     Internal.Failovers Internal.NodeInfo Internal.NodeDump Internal.ServiceDump \

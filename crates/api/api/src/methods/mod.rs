@@ -6,6 +6,7 @@
 pub mod acl;
 pub mod agent_ca;
 pub mod catalog;
+pub mod changes;
 pub mod coordinate;
 mod empty;
 pub mod failover;
@@ -59,6 +60,7 @@ const METHODS: &[MethodEntry] = &[
     read::<health::NodeChecks>(),
     read::<health::ServiceChecks>(),
     read::<health::ChecksInState>(),
+    read::<changes::Changes>(),
     write::<coordinate::Update>(),
     read::<coordinate::ListNodes>(),
     read::<coordinate::GetNode>(),

@@ -2,6 +2,7 @@
 
 use axum::response::Response;
 
+use herald_api::methods::changes::{Changes, ChangesRequest};
 use herald_api::methods::health::{ChecksInState, NodeChecks, ServiceChecks, ServiceNodes};
 use herald_api::wire::StateRequest;
 
@@ -16,6 +17,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read_prefix("/v1/health/node/", node)
         .read_prefix("/v1/health/checks/", checks)
         .read_prefix("/v1/health/state/", state)
+        .read("/v1/health/changes", changes)
 }
 
 /// `GET /v1/health/service/:service?filter&near&node-meta&tag&cached`: Lists the instances of a
@@ -59,4 +61,16 @@ async fn state(get: Get) -> ApiResult<Response> {
         ..StateRequest::default()
     };
     get.serve::<ChecksInState>(&request).await
+}
+
+/// `GET /v1/health/changes?filter`: Lists the instances that have changed or gone since `index`.
+///
+/// Without an index, or with one that is too old, `Reset` is true and all instances are listed. Only
+/// herald's servers have this; see [Follow the catalog](changes.md).
+///
+/// Answer: `HealthChanges`.
+async fn changes(get: Get) -> ApiResult<Response> {
+    let since = get.context.index.unwrap_or_default().0;
+    let request = ChangesRequest { since, options: get.datacenter_request()?.options };
+    get.serve::<Changes>(&request).await
 }

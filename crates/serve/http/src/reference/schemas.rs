@@ -56,6 +56,7 @@ pub(super) fn named_schemas() -> NamedSchemas {
     acl::Policy::schema(&mut named);
     acl::Role::schema(&mut named);
     acl::Token::schema(&mut named);
+    herald_api::methods::changes::HealthChanges::schema(&mut named);
     ReplicationStatus::schema(&mut named);
     Suggestion::schema(&mut named);
     wire::AgentService::schema(&mut named);

@@ -1,5 +1,7 @@
 //! `herald catalog`: datacenters, nodes and services.
 
+mod changes;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
@@ -8,13 +10,15 @@ use serde::Deserialize;
 
 use herald_http_client::{Method, encode};
 
+use self::changes::{ChangesOptions, changes};
 use super::acl::report_missing_permission;
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::table::{row, table};
 use super::text::{escape, format_pairs};
 use super::{Command, block_on, commands, print};
 
-pub(super) const COMMANDS: [Command; 4] = commands! {
+pub(super) const COMMANDS: [Command; 5] = commands! {
+    "changes" => changes(ChangesOptions): "Prints instances as they change or go",
     "datacenters" => datacenters(DatacentersOptions): "Lists all known datacenters",
     "nodes" => nodes(NodesOptions): "Lists the nodes of a datacenter",
     "remove" => remove(RemoveOptions): "Removes an instance for good, wherever it is",
