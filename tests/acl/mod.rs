@@ -13,6 +13,7 @@ mod rollout;
 mod round_trip;
 mod shared_responses;
 mod spans;
+mod subscriptions;
 mod syncing;
 mod table;
 
