@@ -4,6 +4,7 @@
 //! The programs run on a machine of their own, which has the true time and suffers no fault.
 
 mod client;
+mod followers;
 mod health;
 mod keys;
 mod locks;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use self::client::Client;
+use self::followers::Followers;
 use self::health::{cannot_write, check_available, check_idle};
 use self::tokens::Tokens;
 use self::watches::Watches;
@@ -57,6 +59,7 @@ async fn run_phases(world: &World, shell: &Shell) -> Result<(), Violation> {
     locks::start(&programs);
     services::start(&programs);
     let watches = Watches::start(&programs);
+    let followers = Followers::start(&programs);
     let tokens = Tokens::default();
     if world.cluster.has_acls {
         programs.tasks.spawn(tokens.clone().run(programs.clone()));
@@ -78,6 +81,7 @@ async fn run_phases(world: &World, shell: &Shell) -> Result<(), Violation> {
         }
         names::check_resolved(world).await?;
         services::check_converged(world).await?;
+        followers.check_current(world).await?;
         watches.check_woken(world).await
     };
     world.eventually(CONVERGED_LIMIT, check_converged).await?;
