@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use herald_dns_client::{Question, send_query};
+use herald_dns_client::{Answer, Question, send_query};
 use herald_types::Transport;
 
 use crate::bench::{Bench, Program, full_or_smoke};
@@ -187,9 +187,13 @@ pub(crate) fn registration(service: &str, node: usize) -> String {
 
 /// Queries the A records of a service, and returns the number of answer records.
 pub(crate) async fn count_addresses(dns: SocketAddr, service: &str) -> Result<usize> {
+    Ok(query_addresses(dns, service).await?.message.answers.len())
+}
+
+/// Queries the A records of a service.
+pub(crate) async fn query_addresses(dns: SocketAddr, service: &str) -> Result<Answer> {
     let question: Question = format!("{service}.service.consul A").parse()?;
-    let response = send_query(dns, Transport::Udp, &question, scaled(DNS_TIMEOUT)).await?;
-    Ok(response.message.answers.len())
+    Ok(send_query(dns, Transport::Udp, &question, scaled(DNS_TIMEOUT)).await?)
 }
 
 /// Opens `count` connections, spread evenly over `agents`.

@@ -13,8 +13,8 @@ use serde_json::json;
 use herald_runtime::clock::monotonic;
 use herald_types::Status;
 
-use super::{COMMON_TAG, Options, instance, start_clusters, watch};
-use crate::agent::{Agent, count_addresses, total_cpu, wait_until_idle};
+use super::{COMMON_TAG, Options, has_address, instance, start_clusters, watch};
+use crate::agent::{Agent, total_cpu, wait_until_idle};
 use crate::bench::{Bench, full_or_smoke};
 use crate::cluster::Cluster;
 use crate::cluster::traffic::Traffic;
@@ -28,7 +28,7 @@ const CONTROL: &str = "control";
 /// The tag of the instance whose check changes. A response for the whole service has no room for
 /// all instances, so it would not show the change.
 const CHANGING_TAG: &str = "changing";
-/// This is longer than an agent's pause between two blocking queries.
+/// This is longer than the pause between two updates of a name.
 const POLL_INTERVAL: Duration = Duration::from_millis(70);
 /// Time for the work that follows a change, such as freeing the old view.
 const SETTLE_TIME: Duration = Duration::from_millis(300);
@@ -223,8 +223,8 @@ async fn wait_for_status(agents: &[Agent], status: Status) -> Result<usize> {
 async fn poll(agents: &[Agent]) -> Result<usize> {
     tokio::time::sleep(POLL_INTERVAL).await;
     let name = changing_name();
-    let lookups = agents.iter().map(|agent| count_addresses(agent.dns(), &name));
-    Ok(try_join_all(lookups).await?.into_iter().sum())
+    let lookups = agents.iter().map(|agent| has_address(agent, &name));
+    Ok(try_join_all(lookups).await?.into_iter().filter(|has_address| *has_address).count())
 }
 
 fn changing_name() -> String {

@@ -3,16 +3,18 @@
 //! by their number.
 
 mod changes;
+mod many;
 mod names;
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
+use hickory_proto::op::ResponseCode;
 use serde_json::{Value, json};
 
 use super::Cluster;
-use crate::agent::Agent;
+use crate::agent::{Agent, query_addresses};
 use crate::bench::{Bench, Program, full_or_smoke};
 use crate::time::seconds;
 
@@ -42,6 +44,8 @@ enum Part {
     Changes,
     /// Idle traffic and the server's memory for watched names
     Names,
+    /// How soon a change shows among 20,000 names
+    Many,
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
@@ -51,6 +55,9 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     }
     if has(Part::Names) {
         names::run(bench, options).await?;
+    }
+    if has(Part::Many) {
+        many::run(bench).await?;
     }
     Ok(())
 }
@@ -90,4 +97,13 @@ async fn watch(agents: &[Agent], name: &str) -> Result<()> {
         agent.daemon.wait_until(async || agent.expect_addresses(name, 1).await).await?;
     }
     Ok(())
+}
+
+/// Returns whether `agent` answers for a service with an address. A failure is no denial.
+async fn has_address(agent: &Agent, name: &str) -> Result<bool> {
+    let response = query_addresses(agent.dns(), name).await?;
+    match response.code() {
+        ResponseCode::NoError | ResponseCode::NXDomain => Ok(!response.message.answers.is_empty()),
+        code => bail!("{} answers {code}", agent.name),
+    }
 }

@@ -78,7 +78,7 @@ async fn bytes_per_second(agents: &[Agent], time: Duration) -> Result<f64> {
 
 /// Returns how much the server's private memory grows for each name that an agent starts to watch.
 async fn bytes_per_watched_name(cluster: &Cluster) -> Result<f64> {
-    // Beyond an agent's 1,000 blocking queries, names would take turns and seem to need no memory.
+    // Beyond 1,000 names, release 0.2 lets them take turns, so that they seem to need no memory.
     let count = full_or_smoke(900, 3);
     let server = cluster.leader().await?;
     let names = register_services(server, "memory", count).await?;
