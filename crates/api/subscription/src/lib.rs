@@ -33,4 +33,4 @@ mod tests;
 pub use self::client::{
     Batch, Channel, ConnectError, Connector, Event, Interruption, Subscription,
 };
-pub use self::server::{Host, Peer, Server};
+pub use self::server::{Host, Peer, Server, ServiceChanges, ServiceFollower};

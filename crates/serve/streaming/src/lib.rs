@@ -7,8 +7,8 @@
 //! 1. `grpc` accepts the stream and reads the request.
 //! 2. `subscriber` authorizes the request, and joins the service's `Topic`: the feed that all
 //!    subscribers of that service share. The first subscriber starts the topic.
-//! 3. The topic's task watches the service. After each change, the task encodes the changed
-//!    instances (`messages`) once for all subscribers, and broadcasts them.
+//! 3. The topic's task watches the service. After each change, the task encodes the instances that
+//!    the change log names (`messages`) once for all subscribers, and broadcasts them.
 //! 4. The subscriber sends a snapshot of the instances, and then the changes that its token may
 //!    see.
 //!
@@ -71,6 +71,8 @@ pub struct Dependencies {
     pub reader: Reader,
     /// The server's Raft node.
     pub raft: Raft,
+    /// Tells which instances have changed, as it does for herald's agents.
+    pub changes: Arc<herald_subscription::Server>,
 }
 
 struct Handler(Arc<Server>);
@@ -83,9 +85,9 @@ pub fn handler(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Arc<dyn ConnectionHandler> {
-    let Dependencies { api, reader, raft } = dependencies;
+    let Dependencies { api, reader, raft, changes } = dependencies;
     let server = Server {
-        topics: Topics::new(api.clone(), reader, tasks.clone()),
+        topics: Topics::new(api.clone(), reader, changes, tasks.clone()),
         api,
         raft,
         limiter,

@@ -146,7 +146,7 @@ async fn start(
     if let Some(topic) = &mut subscriber.topic {
         let version = topic.current().await?;
         index = subscriber.start_at(&version);
-        for row in &version.rows {
+        for row in version.rows.values() {
             if subscriber.may_see(&row.update) {
                 grpc::frame(&row.update.to_event(index), &mut messages);
             }
@@ -411,7 +411,7 @@ mod tests {
 
     #[test]
     fn snapshot_has_the_index_of_its_version_unless_that_is_concealed() {
-        let version = Version { number: 3, index: Index(9), rows: Vec::new() };
+        let version = Version { number: 3, index: Index(9), ..Version::default() };
         let mut subscriber = subscriber_of(&Topic::new(), 0);
         assert_eq!(subscriber.start_at(&version), Index(9));
         assert_eq!(subscriber.snapshot_version, 3);

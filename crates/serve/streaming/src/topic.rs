@@ -2,14 +2,16 @@
 //! The feed of one service is a topic. A topic publishes a [`Version`] with all instances whenever
 //! the service changes, and broadcasts the [`Change`] from the previous version.
 //!
-//! A service of this datacenter is read from the server's state. A service of another datacenter is
-//! followed with blocking queries, which work whether that datacenter runs herald or Consul.
+//! A service of this datacenter follows the change log, so a change costs the same in a service of
+//! any size. A service of another datacenter is followed with blocking queries, which work whether
+//! that datacenter runs herald or Consul.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use imbl::OrdMap;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::broadcast::error::RecvError;
@@ -19,11 +21,10 @@ use herald_api::Api;
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::methods::health::ServiceNodes;
 use herald_runtime::task::Tasks;
-use herald_store::catalog::{CheckEntry, Instance, NodeEntry, WatchKey};
-use herald_store::{Reader, Scope, State};
-use herald_types::{
-    Consistency, Datacenter, Index, Node, RequestContext, ServiceName, TokenSecret,
-};
+use herald_store::catalog::{Instance, NodeEntry, WatchKey};
+use herald_store::{Reader, Scope};
+use herald_subscription::ServiceChanges;
+use herald_types::{Consistency, Datacenter, Index, RequestContext, ServiceName, TokenSecret};
 use herald_wire::{CheckServiceNode, ServiceRequest};
 
 use crate::grpc::{self, Code, Status};
@@ -62,17 +63,11 @@ pub(crate) struct Update {
 pub(crate) struct Row {
     pub(crate) update: Update,
     /// The instance's ID on its node.
-    id: Box<str>,
-    /// `None` if the instance is in another datacenter.
-    source: Option<Source>,
+    id: Arc<str>,
 }
 
-/// The parts of the catalog from which a row was encoded.
-struct Source {
-    instance: Arc<Instance>,
-    node: Arc<Node>,
-    node_checks: Vec<Arc<CheckEntry>>,
-}
+/// The node and the ID, by whose exact spelling agents identify an instance.
+type Identity = (Arc<str>, Arc<str>);
 
 /// All instances of a service at one index.
 #[derive(Default)]
@@ -80,7 +75,7 @@ pub(crate) struct Version {
     /// Counts the topic's versions from 1. It is 0 for the placeholder before the first.
     pub(crate) number: u64,
     pub(crate) index: Index,
-    pub(crate) rows: Vec<Arc<Row>>,
+    pub(crate) rows: OrdMap<Identity, Arc<Row>>,
 }
 
 /// The difference between two versions.
@@ -92,6 +87,13 @@ pub(crate) struct Change {
     /// The gRPC message with all of `updates`, which all subscribers that may see every update
     /// share.
     pub(crate) frame: Bytes,
+}
+
+/// Rows that replace some rows of a version.
+struct Patch {
+    /// The instances whose rows are dropped, if the version has them.
+    outdated: Vec<Identity>,
+    rows: Vec<Arc<Row>>,
 }
 
 /// The latest version of a topic, or the status with which it has ended.
@@ -117,6 +119,7 @@ pub(crate) struct Topics {
     running: Mutex<HashMap<Key, Topic>>,
     api: Api,
     reader: Reader,
+    changes: Arc<herald_subscription::Server>,
     limiter: EncodeLimiter,
     tasks: Tasks,
 }
@@ -180,11 +183,17 @@ fn server_stopping() -> Status {
 }
 
 impl Topics {
-    pub(crate) fn new(api: Api, reader: Reader, tasks: Tasks) -> Arc<Self> {
+    pub(crate) fn new(
+        api: Api,
+        reader: Reader,
+        changes: Arc<herald_subscription::Server>,
+        tasks: Tasks,
+    ) -> Arc<Self> {
         Arc::new(Self {
             running: Mutex::default(),
             api,
             reader,
+            changes,
             limiter: EncodeLimiter::default(),
             tasks,
         })
@@ -241,18 +250,20 @@ impl Topics {
         let scope = Scope::from(WatchKey::ServiceHealth(service.clone()));
         // Subscribe before reading the state, or a change between the two would be missed.
         let mut watcher = self.reader.watch(&scope);
+        let mut follower = self.changes.follow(service.clone());
         let restored_at = self.reader.peek(|state| state.cluster.restored_at());
         let mut version = Arc::<Version>::default();
         loop {
-            let state = self.reader.state();
+            let changes = follower.take_changes();
             // A restore replaces the whole state, so the agents have to subscribe again.
-            if state.cluster.restored_at() != restored_at {
+            if changes.state.cluster.restored_at() != restored_at {
                 return Err(Status::new(Code::Aborted, "a snapshot was restored"));
             }
-            let rows = local_rows(&state, service, self.api.datacenter(), &version);
-            version = topic.publish(&version, state.index_of(&scope), rows);
+            let index = changes.state.index_of(&scope);
+            let patch = local_patch(&changes, service, self.api.datacenter(), &version);
+            version = topic.publish_patch(&version, index, patch);
             // The wait may be long, and must not keep an old state in memory.
-            drop(state);
+            drop(changes);
             watcher.changed().await;
         }
     }
@@ -305,6 +316,19 @@ impl Topic {
 
     /// Makes `rows` the version after `old`, and broadcasts how they differ.
     pub(crate) fn publish(&self, old: &Version, index: Index, rows: Vec<Arc<Row>>) -> Arc<Version> {
+        self.publish_patch(old, index, Patch::whole(old, rows))
+    }
+
+    fn publish_patch(&self, old: &Version, index: Index, patch: Patch) -> Arc<Version> {
+        let mut rows = old.rows.clone();
+        let mut dropped = BTreeMap::new();
+        for identity in patch.outdated {
+            if let Some(row) = rows.remove(&identity) {
+                dropped.insert(identity, row);
+            }
+        }
+        rows.extend(patch.rows.iter().map(|row| (row.identity(), Arc::clone(row))));
+
         let new = Arc::new(Version { number: old.number + 1, index, rows });
         // Store the version before the broadcast, so that a subscriber that joins too late for the
         // broadcast finds the new version.
@@ -315,7 +339,7 @@ impl Topic {
             return new;
         }
 
-        let updates = difference(old, &new);
+        let updates = difference(dropped, &patch.rows);
         if !updates.is_empty() {
             let frame = frame_change(index, updates.iter());
             let change = Change { version: new.number, index, updates, frame };
@@ -326,20 +350,23 @@ impl Topic {
     }
 }
 
+impl Patch {
+    /// Replaces all rows of `old`.
+    fn whole(old: &Version, rows: Vec<Arc<Row>>) -> Self {
+        Self { outdated: old.rows.keys().cloned().collect(), rows }
+    }
+}
+
 /// Returns the updates that turn `old` into `new`, with the removals last.
-fn difference(old: &Version, new: &Version) -> Vec<Update> {
-    let mut unmatched: HashMap<_, _> = old.rows.iter().map(|row| (row.identity(), row)).collect();
+fn difference(mut old: BTreeMap<Identity, Arc<Row>>, new: &[Arc<Row>]) -> Vec<Update> {
     let mut updates = Vec::new();
-    for row in &new.rows {
-        let before = unmatched.remove(&row.identity());
-        let is_unchanged = before.is_some_and(|before| {
-            Arc::ptr_eq(before, row) || before.update.encoded == row.update.encoded
-        });
-        if !is_unchanged {
+    for row in new {
+        let before = old.remove(&row.identity());
+        if before.is_none_or(|before| before.update.encoded != row.update.encoded) {
             updates.push(row.update.clone());
         }
     }
-    updates.extend(unmatched.into_values().map(|row| row.removal()));
+    updates.extend(old.into_values().map(|row| row.removal()));
     updates
 }
 
@@ -350,25 +377,11 @@ impl Row {
         let id = row.service.as_ref().map_or("", |instance| &instance.id).into();
         let service = row.service.as_ref().map_or("", |instance| &instance.service).into();
         let encoded = InstanceUpdate::from(row).encode_to_vec().into();
-        Self { update: Update { node, service, encoded }, id, source: None }
+        Self { update: Update { node, service, encoded }, id }
     }
 
-    /// Encodes an instance of this server's catalog.
-    fn from_catalog(entry: &NodeEntry, instance: &Arc<Instance>, datacenter: &Datacenter) -> Self {
-        let source = Source {
-            instance: Arc::clone(instance),
-            node: Arc::clone(&entry.node),
-            node_checks: entry.node_checks().cloned().collect(),
-        };
-        Self {
-            source: Some(source),
-            ..Self::new(CheckServiceNode::new(entry, instance, datacenter))
-        }
-    }
-
-    /// Returns the node and the ID, by whose exact spelling agents identify an instance.
-    fn identity(&self) -> (&str, &str) {
-        (&*self.update.node, &*self.id)
+    fn identity(&self) -> Identity {
+        (Arc::clone(&self.update.node), Arc::clone(&self.id))
     }
 
     /// Returns the update that removes this instance.
@@ -376,54 +389,43 @@ impl Row {
         let removal = InstanceUpdate::removal(&self.update.node, &self.id, &self.update.service);
         Update { encoded: removal.encode_to_vec().into(), ..self.update.clone() }
     }
-
-    /// Returns whether the row's node and the node's checks are still as they were encoded. The
-    /// catalog keeps the same `Arc` for whatever has not changed, so comparing pointers is enough.
-    fn is_node_unchanged(&self, entry: &NodeEntry) -> bool {
-        let Some(source) = &self.source else {
-            return false;
-        };
-        let encoded_checks = source.node_checks.iter().map(Arc::as_ptr);
-        let current_checks = entry.node_checks().map(Arc::as_ptr);
-        Arc::ptr_eq(&source.node, &entry.node) && encoded_checks.eq(current_checks)
-    }
 }
 
-/// Returns the service's instances. Rows of `old` are reused where nothing has changed.
+/// Encodes the instances of `service` that have changed since `old`.
 ///
 /// Instances on nodes that the servers cannot reach are included. An ordinary read hides them only
 /// if a healthy instance remains in its result. Here the agents filter the rows themselves, so the
 /// server cannot tell whether one would remain.
-fn local_rows(
-    state: &State,
+fn local_patch(
+    changes: &ServiceChanges,
     service: &ServiceName,
     datacenter: &Datacenter,
     old: &Version,
-) -> Vec<Arc<Row>> {
-    let Some(entry) = state.catalog.service(service) else {
-        return Vec::new();
+) -> Patch {
+    let catalog = &changes.state.catalog;
+    let encode = |node: &NodeEntry, instance: &Instance| {
+        Arc::new(Row::new(CheckServiceNode::new(node, instance, datacenter)))
     };
 
-    // Index the old rows by the pointer to their instance, which differs once the instance changes.
-    let mut old_rows = HashMap::new();
-    for row in &old.rows {
-        if let Some(source) = &row.source {
-            old_rows.insert(Arc::as_ptr(&source.instance), row);
+    let Some(names) = &changes.instances else {
+        let mut rows = Vec::new();
+        for instance in catalog.service(service).into_iter().flat_map(|entry| entry.instances()) {
+            if let Some(node) = catalog.node(&instance.node) {
+                rows.push(encode(node, instance));
+            }
         }
-    }
+        return Patch::whole(old, rows);
+    };
 
-    let mut rows = Vec::new();
-    for instance in entry.instances() {
-        let Some(node) = state.catalog.node(&instance.node) else {
-            continue;
-        };
-        let row = match old_rows.get(&Arc::as_ptr(instance)) {
-            Some(&row) if row.is_node_unchanged(node) => Arc::clone(row),
-            _ => Arc::new(Row::from_catalog(node, instance, datacenter)),
-        };
-        rows.push(row);
+    // Each subscriber applies its own permissions later.
+    let current = catalog.difference(names.iter(), |_, _| true).changed;
+    Patch {
+        outdated: names
+            .iter()
+            .map(|name| (name.node.as_str().into(), name.id.as_str().into()))
+            .collect(),
+        rows: current.into_iter().map(|(node, instance)| encode(node, instance)).collect(),
     }
-    rows
 }
 
 #[cfg(test)]
@@ -434,7 +436,7 @@ mod tests {
 
     use herald_store::catalog::{Operation, Registration};
     use herald_store::{Command, Outcome, Writer, open_server};
-    use herald_types::{Address, Check, CheckType, Meta, Service, Weights};
+    use herald_types::{Address, Check, CheckType, Meta, Node, Service, Weights};
 
     use super::*;
     use crate::fixtures::{describe, row};
@@ -480,15 +482,23 @@ mod tests {
     }
 
     /// Applies `registration`, and returns the version of `web` after `old`.
-    fn register(writer: &mut Writer, registration: Registration, old: &Version) -> Version {
+    fn register(writer: &mut Writer, registration: Registration, old: &Version) -> Arc<Version> {
+        let since = writer.state().latest_index();
         let request_id = 0;
         let command = Command::new(request_id, [Operation::from(registration)]);
-        let index = writer.applied().next();
-        let outcomes = writer.apply([(index, command)]).unwrap();
+        let outcomes = writer.apply([(writer.applied().next(), command)]).unwrap();
         assert!(matches!(outcomes[..], [Outcome::Applied { .. }]));
-        let rows =
-            local_rows(&writer.state(), &"web".parse().unwrap(), &"dc1".parse().unwrap(), old);
-        Version { number: old.number + 1, index, rows }
+
+        let state = writer.state();
+        let logged = state.change_log.instances_after(since).unwrap();
+        let of_web = logged.filter(|name| name.service.as_str().eq_ignore_ascii_case("web"));
+        let instances = Some(of_web.cloned().collect());
+        next_version(&ServiceChanges { state, instances }, old)
+    }
+
+    fn next_version(changes: &ServiceChanges, old: &Version) -> Arc<Version> {
+        let patch = local_patch(changes, &"web".parse().unwrap(), &"dc1".parse().unwrap(), old);
+        Topic::new().publish_patch(old, changes.state.latest_index(), patch)
     }
 
     /// Registers `web` on `n1` and `n2`, applies `change`, and returns the nodes whose row is
@@ -499,8 +509,8 @@ mod tests {
         let before = register(&mut writer, web("n2", 80), &first);
         let after = register(&mut writer, change, &before);
         assert_eq!(after.rows.len(), 2);
-        let is_new = |new: &&Arc<Row>| !before.rows.iter().any(|old| Arc::ptr_eq(old, new));
-        after.rows.iter().filter(is_new).map(|new| new.update.node.to_string()).collect()
+        let is_new = |new: &&Arc<Row>| !before.rows.values().any(|old| Arc::ptr_eq(old, new));
+        after.rows.values().filter(is_new).map(|new| new.update.node.to_string()).collect()
     }
 
     #[test]
@@ -585,5 +595,30 @@ mod tests {
         let change =
             Registration { checks: vec![check], skip_node_update: true, ..node("n1", "10.0.0.1") };
         assert_eq!(encoded_again(change), ["n1"]);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn patched_version_equals_one_encoded_whole(
+            steps in proptest::collection::vec(("[nN][12]", "[aAb]", "web|Web|db|", 80..82_u16), 1..12),
+        ) {
+            let encodings = |version: &Version| -> Vec<Bytes> {
+                version.rows.values().map(|row| row.update.encoded.clone()).collect()
+            };
+            let (mut writer, _reader) = open_server();
+            let mut version = Arc::<Version>::default();
+            for (node_name, id, service_name, port) in steps {
+                let mut registration = web(&node_name, port);
+                let service = registration.service.take().unwrap();
+                // An empty name registers only the node.
+                if let Ok(name) = service_name.parse() {
+                    registration.service = Some(Service { id: id.parse().unwrap(), name, ..service });
+                }
+                version = register(&mut writer, registration, &version);
+
+                let unknown = ServiceChanges { state: writer.state(), instances: None };
+                assert_eq!(encodings(&version), encodings(&next_version(&unknown, &version)));
+            }
+        }
     }
 }

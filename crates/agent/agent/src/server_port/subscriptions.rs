@@ -23,7 +23,7 @@ const DRY_RUN_RENEWAL: Duration = Duration::from_secs(60);
 /// Serves subscriptions.
 pub(crate) struct Subscriptions {
     api: Api,
-    server: Arc<Server>,
+    pub(crate) server: Arc<Server>,
 }
 
 struct ApiHost {

@@ -27,6 +27,23 @@ pub(super) fn rpc_handlers(core: &Core<'_>, limiter: &Arc<RequestLimiter>) -> rp
     service.extensions = herald_reports::METHODS;
     service.auto_encrypt = agent_ca::start_signing(config, &core.reader, &layers.middle);
     agent_ca::start_requesting(config, &core.api, &layers.middle);
+
+    let mut subscriptions = None;
+    let mut streaming = None;
+    if let Some(raft) = &core.raft {
+        let started =
+            Subscriptions::start(&core.api, &core.reader, raft, core.metrics, &layers.front);
+        let dependencies = herald_streaming::Dependencies {
+            api: core.api.clone(),
+            reader: core.reader.clone(),
+            raft: raft.clone(),
+            changes: Arc::clone(&started.server),
+        };
+        let limiter = Arc::clone(limiter);
+        streaming =
+            Some(herald_streaming::handler(dependencies, limiter, core.metrics, &layers.front));
+        subscriptions = Some(started);
+    }
     rpc::Handlers {
         service: Arc::new(LimitedService {
             service,
@@ -34,20 +51,11 @@ pub(super) fn rpc_handlers(core: &Core<'_>, limiter: &Arc<RequestLimiter>) -> rp
             raft: core.raft.clone(),
             wan: core.membership.wan.clone(),
             readiness: core.readiness.clone(),
-            subscriptions: core.raft.as_ref().map(|raft| {
-                Subscriptions::start(&core.api, &core.reader, raft, core.metrics, &layers.front)
-            }),
+            subscriptions,
         }),
         raft: core.raft.as_ref().map(Raft::handler),
         enrolment: enrolment::handler(config, &core.api),
-        subscriptions: core.raft.clone().map(|raft| {
-            let server = herald_streaming::Dependencies {
-                api: core.api.clone(),
-                reader: core.reader.clone(),
-                raft,
-            };
-            herald_streaming::handler(server, Arc::clone(limiter), core.metrics, &layers.front)
-        }),
+        subscriptions: streaming,
     }
 }
 

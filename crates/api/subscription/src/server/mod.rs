@@ -1,6 +1,7 @@
 //! The server's side of all subscriptions.
 
 mod admission;
+mod follower;
 mod hub;
 mod session;
 mod shared;
@@ -13,7 +14,9 @@ use herald_runtime::conn_limit::quota::QuotaPool;
 use herald_runtime::metrics::{GaugeGuard, Metrics};
 use herald_runtime::task::Tasks;
 use herald_store::Reader;
+use herald_types::ServiceName;
 
+pub use self::follower::{ServiceChanges, ServiceFollower};
 use self::hub::Hub;
 use self::session::Session;
 pub use self::shared::{Host, Peer};
@@ -24,7 +27,9 @@ use self::updates::SharedUpdates;
 const MAX_WATCHES: usize = 2 << 20;
 
 /// Serves subscriptions.
+#[derive(derive_more::Debug)]
 pub struct Server {
+    #[debug(skip)]
     shared: Shared,
 }
 
@@ -60,6 +65,11 @@ impl Server {
         let address = peer.address;
         let Err(error) = Session::new(&self.shared, peer).run(stream).await;
         tracing::debug!("the subscription of {address} has ended: {error}");
+    }
+
+    /// Starts to track the changes of a service, for a caller in this process.
+    pub fn follow(&self, service: ServiceName) -> ServiceFollower<'_> {
+        ServiceFollower::new(&self.shared.hub, service)
     }
 
     /// Tells the agents at once that this server has lost or found a leader.
