@@ -15,6 +15,7 @@ use herald_gossip::pool::Pool;
 use herald_raft::{FreshnessError, Raft};
 use herald_runtime::clock;
 use herald_store::capacity::Capacity;
+use herald_store::cluster::BASE_FORMAT;
 use herald_store::{
     Command, Operation, Outcome, Phase, Reader, Reply, Scope, State, Watcher, failover,
 };
@@ -174,6 +175,9 @@ impl Server {
         let newest_kind = self.newest_kind.load(Ordering::Relaxed);
         let request_id = rand::rng().random();
         let requested = Command::new(request_id, operations);
+        if requested.kind() > BASE_FORMAT {
+            self.wait_for_format().await?;
+        }
         // Add the operations that store the DNS failover policies declared in the registered
         // services' metadata. Then downgrade the command to what the oldest server version
         // supports, because every server must be able to apply every log entry. The cluster's data
@@ -192,6 +196,18 @@ impl Server {
         match proposal.await? {
             Outcome::Applied { index, replies } => Ok((index, replies)),
             Outcome::Refused(error) => Err(error.into()),
+        }
+    }
+
+    /// Waits until the cluster has a format. A new one accepts writes a moment before that.
+    pub(super) async fn wait_for_format(&self) -> Result<(), MethodError> {
+        match Box::pin(self.initialize_format()).await {
+            // This server cannot choose the format, but the leader may know more servers.
+            Err(MethodError::FormatPending(_)) => {
+                Box::pin(wait_until(|| self.has_stored_format())).await;
+                Ok(())
+            }
+            result => result,
         }
     }
 

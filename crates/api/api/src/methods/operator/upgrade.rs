@@ -194,7 +194,7 @@ impl Server {
         clock::now() < since + UNKNOWN_SERVER_TIMEOUT
     }
 
-    fn has_stored_format(&self) -> bool {
+    pub(crate) fn has_stored_format(&self) -> bool {
         self.reader.peek(|state| state.cluster.format().is_some())
     }
 
@@ -224,6 +224,7 @@ pub(super) async fn initialize_format_as_leader(server: Server) {
 #[cfg(test)]
 mod tests {
     use herald_raft::{MembershipChange, Peer, ServerId};
+    use herald_store::cluster::Restart;
 
     use super::*;
     use crate::methods::fixture::Fixture;
@@ -252,6 +253,19 @@ mod tests {
 
         change_servers(server, MembershipChange::Remove([id].into()), 1).await;
         server.initialize_format().await.unwrap();
+        assert_eq!(server.reader.state().cluster.format_kind(), LATEST_KIND);
+    }
+
+    #[tokio::test]
+    async fn write_before_the_first_format_is_not_refused() {
+        let fixture = Fixture::new().await;
+        let server = fixture.api().server().unwrap();
+        assert!(!server.has_stored_format());
+        let restart = Restart { node: "n1".parse().unwrap(), until: clock::timestamp() };
+
+        let operations = vec![Operation::EndRestart(restart)];
+        server.commit(&RequestContext::default(), operations).await.unwrap();
+
         assert_eq!(server.reader.state().cluster.format_kind(), LATEST_KIND);
     }
 }

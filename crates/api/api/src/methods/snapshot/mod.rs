@@ -266,7 +266,7 @@ impl Server {
     async fn require_format(&self, needed: u16) -> Result<(), MethodError> {
         // A restore or an import is often a new cluster's first request, so the cluster may not
         // have a format yet.
-        self.initialize_format().await?;
+        self.wait_for_format().await?;
         let format = self.reader.peek(|state| state.cluster.format_kind());
         // The operations that stage the chunks need `cluster::KIND` themselves.
         if format < needed.max(cluster::KIND) {
