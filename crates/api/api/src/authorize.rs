@@ -31,6 +31,8 @@ use super::server::{Server, any_changed};
 
 /// How long a server tries to catch up with its leader before it refuses a call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a refusal waits for the first tokens of a new cluster, which take several disk syncs.
+const INITIALIZATION_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often a token is resolved again if this agent is not notified of its changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a client agent that knows no server yet tries to resolve its DNS token.
@@ -418,11 +420,9 @@ impl Server {
         let meta = self.ensure_consistency(Consistency::Stale).await?;
         if meta.known_leader {
             let initialized = self.unreplicated_state::<Initialized>();
-            let caught_up = async {
-                // In a new cluster, the token may be the initial management token.
-                initialized.0.wait().await;
-                self.raft.wait_until_fresh(Consistency::Default).await
-            };
+            // In a new cluster, the token may be the initial management token.
+            drop(timeout(INITIALIZATION_TIMEOUT, initialized.0.wait()).await);
+            let caught_up = self.raft.wait_until_fresh(Consistency::Default);
             drop(timeout(CATCH_UP_TIMEOUT, caught_up).await);
         }
         Ok(())
