@@ -96,6 +96,8 @@ async fn tutorial_service_file_resolves_over_dns() {
     let agent = TestAgent::with_config_dir(&directory).await;
     wait_for_answer(&agent, "hello.service.consul SRV", "5050 7f000001.addr.dc1.consul.").await;
     wait_for_answer(&agent, "primary.hello.service.consul A", "127.0.0.1").await;
+    // DNS has a change a moment before HTTP.
+    eventually(async || get_json(&agent, "/v1/health/service/hello").await[0].is_object()).await;
     let rows = get_json(&agent, "/v1/health/service/hello").await;
     let checks = rows[0]["Checks"].as_array().unwrap();
     let is_service_check = |check: &&Value| check["ServiceID"] == "hello1";
@@ -117,6 +119,10 @@ async fn a_check_without_service_belongs_to_the_node() {
     directory.write("checks.json", file);
     let agent = TestAgent::with_config_dir(&directory).await;
     wait_for_answer(&agent, "web.service.consul A", "ANSWER: 1").await;
+    eventually(async || {
+        get_json(&agent, "/v1/health/checks/web").await.to_string().contains("extra")
+    })
+    .await;
 
     let checks = get_json(&agent, "/v1/health/node/n1").await;
     let row = |id: &str| {

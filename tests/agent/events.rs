@@ -233,8 +233,12 @@ async fn agent_resyncs_its_services_after_an_election() {
 
     // Simulate a catalog that has lost the service.
     let lost = json!({"Node": "n1", "ServiceID": "web"});
-    agent.put("/v1/catalog/deregister", lost).await;
-    assert_eq!(instances().await, 0);
+    // The sync after the first election may still be due, and bring the service back.
+    eventually(async || {
+        agent.put("/v1/catalog/deregister", lost.clone()).await;
+        instances().await == 0
+    })
+    .await;
 
     agent.fire_new_leader_event().await;
     eventually(async || instances().await == 1).await;

@@ -29,6 +29,8 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
     let client = cluster.client("c", 9);
     let old_leader = cluster.wait_for_leader().await;
     let follower = &cluster.servers[(old_leader + 1) % 3];
+    // The history starts a moment after the first election.
+    wait_until(async || history(follower, "kind=leadership").await[0].is_object()).await;
     for (status, output) in [("passing", ""), ("critical", "refused")] {
         // `instance` builds the registration of `web` at 10.0.0.1:80 on the node `a`, with one
         // check.

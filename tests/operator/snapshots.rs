@@ -33,6 +33,15 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
     let client = cluster.client("c1", 9);
     let server = &cluster.servers[0];
     register_at(&client, &json!({"Name": "before"})).await;
+    // A server that registers its node later would wake the queries before the restore does.
+    for name in ["s1", "s2", "s3"] {
+        wait_until(async || {
+            let node = server.get(&format!("/v1/catalog/node/{name}")).await.unwrap_or_default();
+            node["Node"]["TaggedAddresses"]["lan"].is_string()
+                && node["Services"]["consul"].is_object()
+        })
+        .await;
+    }
     server.register("web", WEB).await.unwrap();
     succeeds(server, "kv put a old").await;
     let path = file(&client, "a.snap");
