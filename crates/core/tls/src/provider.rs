@@ -2,12 +2,12 @@
 
 use std::sync::{Arc, LazyLock};
 
-use rustls::SignatureScheme;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::crypto::{CryptoProvider, KeyProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{PrivateKeyDer, SignatureVerificationAlgorithm, UnixTime};
 use rustls::sign::SigningKey;
 use rustls::time_provider::TimeProvider;
+use rustls::{NamedGroup, SignatureScheme};
 use webpki::ring::{ECDSA_P256_SHA256, ECDSA_P256_SHA384, ECDSA_P384_SHA256, ECDSA_P384_SHA384};
 
 use herald_runtime::clock;
@@ -58,6 +58,9 @@ static SCHEMES: LazyLock<Vec<Scheme>> = LazyLock::new(|| {
 /// Returns the cipher suites, key exchanges and signature algorithms of all TLS connections.
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     let mut provider = ring_provider();
+    // rustls prefers P-384, which takes most of a handshake's time. Thousands of agents connect at
+    // once when a server dies.
+    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
     provider.kx_groups.push(&P521Group);
     provider.signature_verification_algorithms = signature_algorithms();
     provider.key_provider = &KeyLoader;

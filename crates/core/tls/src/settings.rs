@@ -87,7 +87,7 @@ keys! {
         /// lacks](tls.md#cipher-suites-and-curves) are left out with a warning. Default: all.
         cipher_suites: PerProtocol<Option<CipherSuites>> => setting("tls_cipher_suites"),
         /// Curves for the key exchange, preferred first and separated by commas: `X25519`, `P-256`,
-        /// `P-384` or `P-521`. Others are left out with a warning. Default: all.
+        /// `P-384` or `P-521`. Others are left out with a warning. Default: all, with `X25519` first.
         curves: PerProtocol<Option<Curves>> => setting("tls_ecdh_curves"),
         /// Requires TLS and a client certificate on the server port, and a client certificate for
         /// HTTPS. The names with a suffix apply to only one of the two. DNS over TLS requires a

@@ -635,6 +635,11 @@ async fn peers_need_a_curve_in_common() {
 }
 
 #[test]
+fn fastest_curve_is_preferred() {
+    assert_eq!(TlsConfig::default().provider().kx_groups[0].name(), rustls::NamedGroup::X25519);
+}
+
+#[test]
 fn cipher_suites_restrict_only_the_older_version() {
     use crate::CipherSuites;
 
