@@ -86,18 +86,14 @@ pub(super) struct Session<'a> {
 struct Channel {
     /// `None` until the token has been resolved.
     audience: Option<Audience>,
-    /// The watches by number.
-    watches: HashMap<u64, Watch>,
+    /// The watched names, by the number of their watch.
+    watches: HashMap<u64, CatalogKey>,
+    /// The hash of the [`Encoded::Current`] that each watch was sent last. Most watches have none.
+    sent_hashes: HashMap<u64, u128>,
     heartbeat_interval: Duration,
     closed: CancellationToken,
-    _reservation: Reservation,
-}
-
-struct Watch {
-    key: CatalogKey,
-    /// The hash of the [`Encoded::Current`] that was sent last.
-    sent_hash: u128,
-    _reservation: Reservation,
+    /// The share of the quota that the channel and its watches take.
+    reservation: Reservation,
 }
 
 impl<'a> Session<'a> {
@@ -198,9 +194,10 @@ impl<'a> Session<'a> {
         let channel = Channel {
             audience: None,
             watches: HashMap::new(),
+            sent_hashes: HashMap::new(),
             heartbeat_interval: IDLE_HEARTBEAT_INTERVAL,
             closed: CancellationToken::new(),
-            _reservation: self.quota.try_reserve(CHANNEL_UNITS).ok_or(SessionError::Quota)?,
+            reservation: self.quota.try_reserve(CHANNEL_UNITS).ok_or(SessionError::Quota)?,
         };
         self.channels.insert(id, channel);
 
@@ -277,8 +274,8 @@ impl<'a> Session<'a> {
 
     fn release_channel(&mut self, id: ChannelId, channel: Channel) {
         channel.closed.cancel();
-        for (number, watch) in channel.watches {
-            self.release_watch(WatchId { channel: id, number }, &watch);
+        for (number, key) in channel.watches {
+            self.release_watch(WatchId { channel: id, number }, &key);
         }
     }
 
@@ -297,11 +294,12 @@ impl<'a> Session<'a> {
         let Some(channel) = channel.filter(|channel| channel.audience.is_some()) else {
             return Ok(());
         };
-        let units = 1 + encode(&key).len() / NAME_BYTES_PER_UNIT;
-        let reservation = self.quota.try_reserve(units).ok_or(SessionError::Quota)?;
+        channel
+            .reservation
+            .merge(self.quota.try_reserve(quota_units(&key)).ok_or(SessionError::Quota)?);
 
         self.subscriber.watch(id, key.clone());
-        channel.watches.insert(id.number, Watch { key, sent_hash: 0, _reservation: reservation });
+        channel.watches.insert(id.number, key);
         self.unanswered.insert(id, since);
         self.server.metrics.watches.inc();
         Ok(())
@@ -309,15 +307,18 @@ impl<'a> Session<'a> {
 
     fn unwatch(&mut self, id: WatchId) {
         if let Some(channel) = self.channels.get_mut(&id.channel)
-            && let Some(watch) = channel.watches.remove(&id.number)
+            && let Some(key) = channel.watches.remove(&id.number)
         {
             shrink_if_sparse(&mut channel.watches);
-            self.release_watch(id, &watch);
+            channel.sent_hashes.remove(&id.number);
+            shrink_if_sparse(&mut channel.sent_hashes);
+            channel.reservation.release(quota_units(&key));
+            self.release_watch(id, &key);
         }
     }
 
-    fn release_watch(&mut self, id: WatchId, watch: &Watch) {
-        self.subscriber.unwatch(id, &watch.key);
+    fn release_watch(&mut self, id: WatchId, key: &CatalogKey) {
+        self.subscriber.unwatch(id, key);
         self.unanswered.remove(&id);
         self.server.metrics.watches.dec();
     }
@@ -379,7 +380,7 @@ impl<'a> Session<'a> {
             && reader.phase() != Phase::Ready
             && let Some(Channel { audience: Some(audience), watches, .. }) =
                 self.channels.get(&id.channel)
-            && let Some(Watch { key: CatalogKey::Service(name), .. }) = watches.get(&id.number)
+            && let Some(CatalogKey::Service(name)) = watches.get(&id.number)
         {
             let scope = WatchKey::ServiceHealth(name.clone()).into();
             // A hidden service always waits, or the delay would reveal whether it exists.
@@ -397,16 +398,15 @@ impl<'a> Session<'a> {
     ) -> Option<SharedBytes> {
         let is_first = self.unanswered.remove(&id).is_some();
         let channel = self.channels.get_mut(&id.channel)?;
-        let watch = channel.watches.get_mut(&id.number)?;
-        match updates.read(&watch.key, since, channel.audience.as_ref()?) {
+        let key = channel.watches.get(&id.number)?;
+        match updates.read(key, since, channel.audience.as_ref()?) {
             Encoded::Unchanged => is_first.then(|| SharedBytes::new(encode(&Update::Unchanged))),
             Encoded::Changed(update) => Some(update),
             Encoded::Current(update) => {
                 let hash = short_hash(&update.bytes);
-                if hash == watch.sent_hash {
+                if channel.sent_hashes.insert(id.number, hash) == Some(hash) {
                     return None;
                 }
-                watch.sent_hash = hash;
                 Some(update)
             }
         }
@@ -428,4 +428,8 @@ impl Drop for Session<'_> {
             self.release_channel(id, channel);
         }
     }
+}
+
+fn quota_units(key: &CatalogKey) -> usize {
+    1 + encode(key).len() / NAME_BYTES_PER_UNIT
 }

@@ -201,6 +201,14 @@ impl Reservation {
         self.total.num_permits()
     }
 
+    /// Returns `units` to the quota. Does nothing if fewer are reserved.
+    pub fn release(&mut self, units: usize) {
+        drop(self.total.split(units));
+        if let Some(held) = &mut self.per_address {
+            drop(held.split(units));
+        }
+    }
+
     /// Merges `other`, which must come from the same quota.
     pub fn merge(&mut self, other: Self) {
         self.total.merge(other.total);
@@ -316,5 +324,16 @@ mod tests {
         drop(pool.for_address(address(2)).reserve_one().await);
         drop(held);
         assert_eq!(waiting.await.units(), 1);
+    }
+
+    #[test]
+    fn released_part_of_a_reservation_is_available_again() {
+        let quota = QuotaPool::new(10, 10).for_address(address(1));
+        let mut reservation = quota.try_reserve(10).unwrap();
+
+        reservation.release(3);
+
+        assert!(quota.try_reserve(4).is_none());
+        assert!(quota.try_reserve(3).is_some());
     }
 }
