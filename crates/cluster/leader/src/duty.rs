@@ -23,7 +23,7 @@ pub(super) async fn propose(raft: &Raft, operation: Operation) -> bool {
 }
 
 /// A task that runs only on the leader.
-pub(super) trait Duty: Sized + Send + 'static {
+pub trait Duty: Sized + Send + 'static {
     /// The name of the task in the log.
     const NAME: &'static str;
 

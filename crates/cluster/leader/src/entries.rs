@@ -9,12 +9,12 @@ use herald_types::{Check, CheckType, Member, Meta, SERF_HEALTH, SERVERS_SERVICE,
 const RAFT_VERSION: &str = "raft_version";
 
 /// Builds the `serfHealth` check of an alive member.
-pub(super) fn passing_serf_health() -> Check {
+pub fn passing_serf_health() -> Check {
     serf_health(Status::Passing, "Agent alive and reachable")
 }
 
 /// Builds the `serfHealth` check of a failed member.
-pub(super) fn critical_serf_health() -> Check {
+pub fn critical_serf_health() -> Check {
     serf_health(Status::Critical, "Agent not live or unreachable")
 }
 

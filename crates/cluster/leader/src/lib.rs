@@ -39,6 +39,7 @@
 //! - Gossip alone neither changes a voter's address nor removes the voter.
 //! - A leader acts only on failures that it has confirmed itself.
 //! - Gossip about the leader never removes the leader's own node.
+//! - Gossip never changes the node of an agent without gossip.
 
 mod bootstrap;
 mod config;
@@ -57,7 +58,8 @@ mod voters;
 mod zone;
 
 pub use self::config::{LocalServer, ReconcilerConfig};
-use self::duty::Duty as _;
+pub use self::duty::Duty;
+pub use self::entries::{critical_serf_health, passing_serf_health};
 pub use self::history::start_history;
 pub use self::members::{MemberSource, newest_kind};
 pub use self::reachability::start_reachability;

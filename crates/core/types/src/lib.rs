@@ -60,7 +60,7 @@ pub use name::{
 };
 pub use name_rules::{NameRules, Visibility};
 pub use network::{Network, NetworkError};
-pub use node::{Node, NodeId, NodeIdError, SEGMENT_KEY};
+pub use node::{NO_GOSSIP_KEY, Node, NodeId, NodeIdError, SEGMENT_KEY};
 pub use passthrough::PassthroughFields;
 pub use pattern::{Pattern, PatternError, SyntaxError};
 pub use routing::{Locality, LocalityError, LocalityMode, LocalityModeError, RoutingHints};

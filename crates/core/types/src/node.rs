@@ -69,6 +69,10 @@ impl fmt::Debug for NodeId {
 /// The key that every agent, whether herald or Consul, puts into the metadata of its own node.
 pub const SEGMENT_KEY: &str = "consul-network-segment";
 
+/// The key that an agent without gossip puts into the metadata of its own node. Its value is the
+/// agent's version.
+pub const NO_GOSSIP_KEY: &str = "herald-no-gossip";
+
 /// A node as registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
@@ -103,5 +107,10 @@ impl Node {
     /// Returns whether the node's own agent has registered it, as opposed to the leader or a user.
     pub fn is_registered_by_agent(&self) -> bool {
         self.id.is_some() && self.meta.get(SEGMENT_KEY).is_some()
+    }
+
+    /// Returns whether the node has an agent that runs without gossip.
+    pub fn lacks_gossip(&self) -> bool {
+        self.id.is_some() && self.meta.get(NO_GOSSIP_KEY).is_some()
     }
 }

@@ -118,6 +118,9 @@ impl Verifier {
         let Some(entry) = member.name.parse().ok().and_then(|name| catalog.node(&name)) else {
             return 0;
         };
+        if entry.node.lacks_gossip() {
+            return 0;
+        }
         let has_left = member.status == MemberStatus::Left;
         // The node's `serfHealth` check is already critical, so there is nothing to confirm.
         if !has_left && entry.has_failed() {

@@ -74,6 +74,10 @@ pub(super) fn plan(
         if config.has_acls && belongs_to_other_spelling(member, &name, members, catalog) {
             continue;
         }
+        // The pool still lists an agent for days after it has turned gossip off.
+        if catalog.node(&name).is_some_and(|entry| entry.node.lacks_gossip()) {
+            continue;
+        }
         // Node names ignore case while member names do not, so two members can share one node.
         let existing_rank = presences.get(&name).map_or(0, Presence::rank);
         if presence.rank() >= existing_rank {
@@ -239,6 +243,7 @@ impl Planner<'_> {
         // A node without `serfHealth` is an external one: it has no agent.
         let has_serf_health = entry.check(&self.passing_check.id).is_some();
         has_serf_health
+            && !entry.node.lacks_gossip()
             && !self.presences.contains_key(&entry.node.name)
             && !self.is_renamed(entry)
             && (!self.config.has_acls || ownership::is_node_of_a_member(entry))
@@ -256,6 +261,10 @@ impl Planner<'_> {
             // Of several members with one ID, only the owner uses it; the others get a node without
             // an ID.
             let id = id.filter(|id| self.owners.get(id) == Some(name));
+            let by_id = id.and_then(|id| self.catalog.node_by_id(id));
+            if by_id.is_some_and(|entry| entry.node.lacks_gossip()) {
+                continue;
+            }
             let entry = self.catalog.node(name);
             if !self.may_claim(member, name, id) {
                 // Leave the claim to the member's agent and its token. Mark the node as failed,

@@ -166,8 +166,11 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         let now = clock::now();
         let statuses: HashMap<_, _> =
             members.iter().map(|member| (&*member.name, member.status)).collect();
-        let unreachable: Vec<_> =
-            catalog.nodes().filter(|entry| entry.unreachable).cloned().collect();
+        let unreachable: Vec<_> = catalog
+            .nodes()
+            .filter(|entry| entry.unreachable && !entry.node.lacks_gossip())
+            .cloned()
+            .collect();
         drop(catalog);
         damping.observe(unreachable.iter().map(|entry| &entry.node.name), now);
 
@@ -232,7 +235,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
             let Some(entry) = state.catalog.node(&name) else {
                 continue;
             };
-            let is_change = entry.unreachable != unreachable;
+            let is_change = entry.unreachable != unreachable && !entry.node.lacks_gossip();
             if is_change && (!unreachable || may_mark(entry)) {
                 changes.push((name, unreachable));
             }

@@ -9,7 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use herald_msgpack::{ReadError, Reader, read_map};
-use herald_types::{Address, Locality, Node, NodeName, Service, ServiceId, VERSION_KEY};
+use herald_types::{
+    Address, Locality, NO_GOSSIP_KEY, Node, NodeName, Service, ServiceId, VERSION_KEY,
+};
 
 use super::rdata;
 
@@ -123,7 +125,7 @@ impl NodeView {
         let addresses = Addresses::new(&node.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
         // Every agent puts its version into its node's metadata. Skip it, because a TXT record for
         // it would enlarge nearly every answer.
-        let meta = node.meta.iter().filter(|(key, _)| *key != VERSION_KEY);
+        let meta = node.meta.iter().filter(|(key, _)| ![VERSION_KEY, NO_GOSSIP_KEY].contains(key));
         let txt = meta.filter_map(|(key, value)| rdata::txt(key, value));
         let registered_locality = node.locality.as_deref().cloned();
         let locality = registered_locality.or_else(|| Locality::from_meta(&node.meta));

@@ -42,7 +42,9 @@ pub(crate) fn reject_server_changes(
     let changes_health = registration.checks.iter().any(|check| {
         check.is_serf_health() || check.service_id.as_ref().is_some_and(is_servers_id)
     });
-    if moves_node || replaces_instance || changes_health {
+    // The leader would then expect heartbeats from the server, and fail it.
+    let disables_gossip = writes_node && node.lacks_gossip();
+    if moves_node || disables_gossip || replaces_instance || changes_health {
         return Err(ManagedByServers);
     }
     Ok(())
@@ -67,7 +69,9 @@ fn is_servers_id(id: &ServiceId) -> bool {
 mod tests {
     use herald_store::catalog::Operation;
     use herald_store::{Command, open_server};
-    use herald_types::{Address, Check, CheckType, Index, Node, NodeId, Service};
+    use herald_types::{
+        Address, Check, CheckType, Index, Meta, NO_GOSSIP_KEY, Node, NodeId, Service,
+    };
 
     use super::*;
 
@@ -171,5 +175,15 @@ mod tests {
         let mut with_full_disk = server(Status::Passing);
         with_full_disk.checks.push(check("disk", Status::Critical));
         assert!(!is_allowed_after(with_full_disk, &moved));
+    }
+
+    #[test]
+    fn server_cannot_be_declared_to_run_without_gossip() {
+        let mut registration = node("s1", "10.0.0.1");
+        registration.node.id = Some(NodeId::from_u128(1));
+        assert!(is_allowed(&registration));
+
+        registration.node.meta = Meta::from_pairs([(NO_GOSSIP_KEY.to_owned(), String::new())]);
+        assert!(!is_allowed(&registration));
     }
 }

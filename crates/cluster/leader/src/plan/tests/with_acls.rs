@@ -1,6 +1,6 @@
 //! Tests of what gossip may do to nodes while ACLs are enabled.
 
-use herald_types::SEGMENT_KEY;
+use herald_types::{NO_GOSSIP_KEY, SEGMENT_KEY};
 
 use super::*;
 
@@ -52,6 +52,28 @@ fn no_member_changes_an_external_node() {
             assert_eq!(*leader.entry("db").unwrap().node, node);
             assert_eq!(leader.service_ids("db"), ["postgres"]);
             assert_eq!(health_of_db(&leader), None);
+        }
+    }
+}
+
+#[test]
+fn no_member_changes_a_node_without_gossip() {
+    let meta = [SEGMENT_KEY, NO_GOSSIP_KEY].map(|key| (key.to_owned(), String::new()));
+    let node = Node { meta: Meta::from_pairs(meta), ..agents_node(2) };
+    for has_acls in [false, true] {
+        for member in [client("db", 2), client("db", 3), client("other", 2)] {
+            let mut leader = leader_with(agents_node(2));
+            leader.config.has_acls = has_acls;
+            leader.reconcile(&[server("s1", 1), client("db", 2)]);
+            leader.register_node(node.clone());
+
+            for status in [MemberStatus::Alive, MemberStatus::Failed, MemberStatus::Left] {
+                leader.reconcile(&[server("s1", 1), with_status(member.clone(), status)]);
+            }
+            leader.reconcile(&[server("s1", 1)]);
+
+            assert_eq!(*leader.entry("db").unwrap().node, node);
+            assert_eq!(health_of_db(&leader), Some(Status::Passing));
         }
     }
 }
