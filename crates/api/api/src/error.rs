@@ -183,7 +183,7 @@ impl MethodError {
     }
 
     /// Classifies an error message received from a server.
-    pub(super) fn from_server(message: &str) -> Self {
+    pub fn from_server(message: &str) -> Self {
         let bare_message = strip_hop_prefixes(message);
         // Callers match on these errors, so restore their variants instead of wrapping the message.
         if bare_message == Self::NoPathToDatacenter.to_string() {
@@ -256,7 +256,7 @@ impl MethodError {
     }
 
     /// Returns whether the called server does not implement the method.
-    pub(super) fn is_unknown_method(&self) -> bool {
+    pub fn is_unknown_method(&self) -> bool {
         self.failure_message().is_some_and(|message| message.starts_with("rpc: can't find "))
     }
 

@@ -105,6 +105,10 @@ pub const AUTO_ENCRYPT_SIGN: &str = "AutoEncrypt.Sign";
 /// stream is a [`MessageStream`], on which the agent sends first.
 pub const SUBSCRIBE: &str = "Status.Subscribe";
 
+/// The method with which an agent without gossip shows that it is alive. Its stream continues like
+/// that of [`SUBSCRIBE`].
+pub const PRESENCE: &str = "Status.Presence";
+
 /// The start of the error for a call that exceeds a rate limit. Consul's agents respond with HTTP
 /// status 429 to an error that contains these words.
 pub const RATE_LIMIT_EXCEEDED: &str = "RPC rate limit exceeded";
@@ -185,8 +189,8 @@ pub trait Service: Send + Sync + 'static {
         Box::pin(async {})
     }
 
-    /// Serves the stream on which a call of [`SUBSCRIBE`] has succeeded. The stream is closed when
-    /// the future completes.
+    /// Serves the stream on which a call of [`SUBSCRIBE`] or [`PRESENCE`] has succeeded. The stream
+    /// is closed when the future completes.
     fn subscription<'a>(&'a self, _: Call<'a>, _: MessageStream<'a>) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }

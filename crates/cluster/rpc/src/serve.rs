@@ -27,8 +27,8 @@ use super::metrics::RpcMetrics;
 use super::response_memory::{UNMETERED_RESPONSE_BYTES, response_units};
 use super::span::{log_served, served_span};
 use super::{
-    BoxFuture, Call, CallResult, IoStream, RATE_LIMIT_EXCEEDED, Reply, SUBSCRIBE, Service,
-    ServiceError,
+    BoxFuture, Call, CallResult, IoStream, PRESENCE, RATE_LIMIT_EXCEEDED, Reply, SUBSCRIBE,
+    Service, ServiceError,
 };
 
 /// Maximum time from the first byte of a request to its last.
@@ -218,8 +218,8 @@ impl CallServer {
                     let outcome = self
                         .handle(reader, &header, &body, is_blocking, context, transport)
                         .await?;
-                    if header.method == SUBSCRIBE && outcome.is_ok() {
-                        subscription = Some(body);
+                    if matches!(&*header.method, SUBSCRIBE | PRESENCE) && outcome.is_ok() {
+                        subscription = Some((header.method.clone(), body));
                     }
                     outcome
                 }
@@ -236,8 +236,8 @@ impl CallServer {
             if must_close {
                 return Err(ServeError::BadRequest);
             }
-            if let Some(request) = subscription {
-                self.subscription(&request, reader.stream(), context).await;
+            if let Some((method, request)) = subscription {
+                self.subscription(context.call(&method, &request), reader.stream(), context).await;
                 break;
             }
         }
@@ -247,13 +247,13 @@ impl CallServer {
     /// Hands the stream of a subscription to the service.
     fn subscription<'a>(
         &'a self,
-        request: &'a [u8],
+        call: Call<'a>,
         stream: &'a mut impl IoStream,
         context: &PeerContext,
     ) -> BoxFuture<'a, ()> {
         let mut messages = MessageStream::new(Box::new(stream), MAX_AGENT_MESSAGE_BYTES);
         messages.writer.quota = Some(context.response_memory.clone());
-        self.service.subscription(context.call(SUBSCRIBE, request), messages)
+        self.service.subscription(call, messages)
     }
 
     /// Reads one request. An invalid body does not make this function fail: its error is returned

@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_rpc::{BoxFuture, CallError, Subscribed};
-use herald_runtime::clock;
+use herald_rpc::{BoxFuture, CallError, SUBSCRIBE, Subscribed};
 use herald_subscription::{ConnectError, Connector, Subscription};
 use herald_types::Datacenter;
 
@@ -13,7 +12,6 @@ use super::servers::{ServerPath, Servers};
 use crate::MethodError;
 use crate::wire::{WriteHeader, encode};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum delay between two attempts. Gossip ends it early when a server returns.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// The same for another datacenter, whose return gossip takes up to a minute to notice.
@@ -48,8 +46,7 @@ impl Connector for PoolConnector {
             if self.servers.has_consul() {
                 return Err(ConnectError::Unsupported);
             }
-            let pool = self.servers.own.stale_queries.pool();
-            match pool.subscribe(server, &self.request, clock::now() + CONNECT_TIMEOUT).await {
+            match self.servers.open_stream(server, SUBSCRIBE, &self.request).await {
                 Err(CallError::Remote(message))
                     if MethodError::from_server(&message).is_unknown_method() =>
                 {

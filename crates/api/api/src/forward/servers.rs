@@ -8,12 +8,16 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use tokio::time::Instant;
 
-use herald_rpc::{CallClass, Caller, Pool, PoolConfig, RotatePolicy, Rotation};
+use herald_rpc::{
+    CallClass, CallError, Caller, Pool, PoolConfig, RotatePolicy, Rotation, Subscribed,
+};
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_types::{Consistency, Datacenter, RequestContext};
 
+/// Timeout for [`Servers::open_stream`].
+const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for connecting to a server in a remote datacenter.
 const WAN_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Idle time after which a remote server is pinged. The ping times out after twice this time.
@@ -157,6 +161,25 @@ impl Servers {
         for server in failed {
             self.own.calls.evict(*server);
         }
+    }
+
+    /// Returns the order in which the servers are called.
+    pub fn rotation(&self) -> &Rotation {
+        &self.rotation
+    }
+
+    /// Calls [`Pool::subscribe`] on the connection that the agent's calls to `server` share.
+    ///
+    /// # Errors
+    /// The call has failed, or has taken more than 5 s. A retry is safe.
+    pub async fn open_stream(
+        &self,
+        server: SocketAddr,
+        method: &str,
+        request: &[u8],
+    ) -> Result<Subscribed, CallError> {
+        let pool = self.own.stale_queries.pool();
+        pool.subscribe(server, method, request, clock::now() + STREAM_TIMEOUT).await
     }
 
     /// Sets whether any of the servers runs Consul. Default: false.

@@ -8,7 +8,7 @@ use herald_runtime::clock;
 
 use super::mux::InFlightGuard;
 use super::{CallError, Pool, evicted_error};
-use crate::{BoxFuture, MessageStream, SUBSCRIBE};
+use crate::{BoxFuture, MessageStream};
 
 /// A subscription that a server has accepted.
 pub struct Subscribed {
@@ -20,13 +20,15 @@ pub struct Subscribed {
 }
 
 impl Pool {
-    /// Calls [`SUBSCRIBE`] on `address`, and keeps the stream of the call.
+    /// Calls `method` on `address`, and keeps the stream of the call. The method is
+    /// [`SUBSCRIBE`](crate::SUBSCRIBE) or [`PRESENCE`](crate::PRESENCE).
     ///
     /// # Errors
     /// [`CallError`]. A retry is safe.
     pub async fn subscribe(
         &self,
         address: SocketAddr,
+        method: &str,
         request: &[u8],
         deadline: Instant,
     ) -> Result<Subscribed, CallError> {
@@ -37,7 +39,7 @@ impl Pool {
             let mut checkout = self.inner.checkout(&server, &self.limits, deadline).await?;
             let class = self.limits.class;
             let exchange =
-                checkout.mux.exchange(&mut checkout.stream, class, SUBSCRIBE, request, max_bytes);
+                checkout.mux.exchange(&mut checkout.stream, class, method, request, max_bytes);
             timeout_at(deadline, exchange)
                 .await
                 .map_err(|_| CallError::Deadline(allowed_time))??;

@@ -100,9 +100,14 @@ impl Rotation {
         self.lock().current.iter().copied().find(|server| !skipped.contains(server))
     }
 
+    /// Returns all servers, in the order in which they are tried.
+    pub fn in_order(&self) -> Vec<SocketAddr> {
+        self.lock().current.clone()
+    }
+
     /// Returns all servers, sorted by address.
     pub fn all(&self) -> Vec<SocketAddr> {
-        let mut all = self.lock().current.clone();
+        let mut all = self.in_order();
         all.sort();
         all
     }
