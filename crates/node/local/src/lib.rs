@@ -288,6 +288,16 @@ impl Local {
         self.shared.servers_wake.notify_one();
     }
 
+    /// Ends the backoff of a sync that has failed, without a full sync.
+    pub fn retry_sync(&self) {
+        self.shared.retry_wake.notify_one();
+    }
+
+    /// Waits for the sync in flight, and sends nothing to the catalog until the guard is dropped.
+    pub async fn pause_sync(&self) -> tokio::sync::OwnedMutexGuard<()> {
+        Arc::clone(&self.shared.sync_lock).lock_owned().await
+    }
+
     /// Replaces this node's metadata and locality, and syncs them to the catalog.
     pub async fn set_meta(&self, meta: Meta, locality: Option<Box<Locality>>) {
         let node = self.node();

@@ -43,6 +43,10 @@ pub(super) struct Shared {
     pub(super) report_wake: Notify,
     /// Signals that a server has joined.
     pub(super) servers_wake: Notify,
+    /// Signals that a failed sync may succeed now.
+    pub(super) retry_wake: Notify,
+    /// Held during each round of the sync, and while it is paused.
+    pub(super) sync_lock: Arc<tokio::sync::Mutex<()>>,
     /// Signals that the core's next deadline has changed.
     timer_wake: Notify,
     /// Signals that check runs are queued. There is one signal per run class, indexed by
@@ -93,6 +97,8 @@ impl Shared {
             journal_wake: Notify::new(),
             report_wake: Notify::new(),
             servers_wake: Notify::new(),
+            retry_wake: Notify::new(),
+            sync_lock: Arc::default(),
             timer_wake: Notify::new(),
             dispatcher_wakes: [Notify::new(), Notify::new()],
             synced: watch::Sender::new(0),

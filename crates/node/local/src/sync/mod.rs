@@ -157,6 +157,7 @@ impl Syncer {
     async fn back_off(&self, backoff: Duration) -> bool {
         tokio::select! {
             () = tokio::time::sleep(schedule::with_jitter(backoff)) => false,
+            () = self.shared.retry_wake.notified() => false,
             () = self.shared.servers_wake.notified() => {
                 tokio::time::sleep(schedule::server_join_delay().min(backoff)).await;
                 true
@@ -171,6 +172,7 @@ impl Syncer {
         deferred: &mut DeferredEntries,
         refusals: &mut RefusalRetry,
     ) -> Result<(), MethodError> {
+        let _round = self.shared.sync_lock.lock().await;
         // A service registration with a higher number than this arrives during the round, and will
         // be synced by a later round.
         let number_at_start = self.shared.next_registration_number();
