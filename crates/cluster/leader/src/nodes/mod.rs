@@ -49,6 +49,8 @@ use super::plan;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum interval between rounds, so that a churning pool does not consume a whole core.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
+/// The same for each member of a large pool. Planning takes about a fifth of that.
+const MIN_ROUND_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(100);
 /// Delay of the follow-up round after a node was removed. A Consul agent takes about three seconds
 /// to leave, and may register its node again during that time.
 const RECHECK_AFTER_REMOVAL: Duration = Duration::from_secs(5);
@@ -154,7 +156,7 @@ impl<M: MemberSource> Duty for Reconciler<M> {
             let (min_delay, max_delay) = match self.reconcile(reap).await {
                 Ok(removed_a_node) => {
                     backoff.reset();
-                    (MIN_ROUND_INTERVAL, self.round_interval(removed_a_node))
+                    (self.min_round_interval(), self.round_interval(removed_a_node))
                 }
                 Err(error) => {
                     let delay = backoff.next_delay();
@@ -192,6 +194,11 @@ impl<M: MemberSource> Reconciler<M> {
             import_noticed_at: clock::now(),
             unconfirmed: HashSet::new(),
         }
+    }
+
+    fn min_round_interval(&self) -> Duration {
+        let members = u32::try_from(self.members.members().len()).unwrap_or(u32::MAX);
+        MIN_ROUND_INTERVAL.max(MIN_ROUND_INTERVAL_PER_MEMBER * members)
     }
 
     /// Returns the time from a successful round to the next one, unless the members change first.

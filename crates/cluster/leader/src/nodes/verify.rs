@@ -25,6 +25,9 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const UNRELIABLE_STATUS_MISSES: u32 = 5;
 /// Maximum pings in flight. Each uses a socket.
 const MAX_PINGS: usize = 64;
+/// In a large pool, one in this many members may be pinged at once, so that the failure of a rack is
+/// confirmed in a few rounds.
+const MEMBERS_PER_PING: usize = 20;
 
 /// The state of the verifications that this server has made since it became the leader.
 #[derive(Debug, Default)]
@@ -76,6 +79,7 @@ impl Verifier {
     /// Pings the `members` that are due, least recently pinged first. Returns whether any was due.
     pub(super) async fn ping(&mut self, pool: &impl MemberSource, members: &[&Member]) -> bool {
         let now = clock::now();
+        let max_pings = MAX_PINGS.max(pool.members().len() / MEMBERS_PER_PING);
         let due: Vec<_> = members
             .iter()
             .copied()
@@ -83,7 +87,7 @@ impl Verifier {
                 self.last_ping(member).is_none_or(|sent_at| sent_at + PING_INTERVAL <= now)
             })
             // `None` sorts first, so members that were never pinged take priority.
-            .k_smallest_by_key(MAX_PINGS, |member| self.last_ping(member))
+            .k_smallest_by_key(max_pings, |member| self.last_ping(member))
             .collect();
 
         let mut pings = Vec::new();
