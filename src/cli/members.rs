@@ -123,6 +123,11 @@ pub(super) fn tls_mismatches(members: &[Member]) -> Vec<String> {
 }
 
 impl Member {
+    /// Returns whether the agent runs without gossip, and so has no port.
+    pub(super) fn lacks_gossip(&self) -> bool {
+        self.port == 0
+    }
+
     pub(super) fn status(&self) -> &'static str {
         match self.status {
             STATUS_ALIVE => "alive",

@@ -8,6 +8,7 @@ use herald_types::Coordinate;
 
 use super::agent_self::{AgentSelf, Identity};
 use super::connection::ConnectionFlags;
+use super::members::Member;
 use super::text::escape;
 use super::{block_on, print};
 
@@ -41,8 +42,14 @@ pub(super) fn run(options: &Options) -> Result<()> {
     };
     let fetched = if options.wan { wan_coordinates(&client) } else { lan_coordinates(&client) };
     let coordinates = fetched.context("Error getting coordinates")?;
+    let locate = |node: &str| match find(&coordinates, node) {
+        Err(error) if lacks_gossip(&client, node) => {
+            bail!("{error}: its agent runs without gossip, which measures the round-trip times")
+        }
+        result => result,
+    };
 
-    let time = find(&coordinates, first)?.distance(&find(&coordinates, &second)?);
+    let time = locate(first)?.distance(&locate(&second)?);
     let milliseconds = time.as_secs_f64() * 1_000.0;
     print(&format!(
         "Estimated {} <-> {} rtt: {milliseconds:.3} ms (using {} coordinates)\n",
@@ -59,6 +66,13 @@ fn local_node_name(client: &HttpClient, options: &Options) -> Result<String> {
         block_on(client.get("/v1/agent/self"))?.context("Unable to look up agent info")?;
     let Identity { node_name, datacenter, .. } = agent.identity;
     Ok(if options.wan { format!("{node_name}.{datacenter}") } else { node_name })
+}
+
+fn lacks_gossip(client: &HttpClient, node: &str) -> bool {
+    let Ok(Ok(members)) = block_on(client.get::<Vec<Member>>("/v1/agent/members")) else {
+        return false;
+    };
+    members.iter().any(|member| member.name.eq_ignore_ascii_case(node) && member.lacks_gossip())
 }
 
 fn lan_coordinates(client: &HttpClient) -> Result<Vec<LocationRecord>> {

@@ -26,7 +26,7 @@ const FILTERED: &str = "Catalog.ListNodes Catalog.ListServices Catalog.ServiceLi
     Catalog.ServiceNodes Catalog.NodeServices Catalog.NodeServiceList Catalog.GatewayServices \
     Health.ServiceNodes Health.NodeChecks Health.ServiceChecks Health.ChecksInState Health.Changes \
     Coordinate.ListNodes KVS.List KVS.ListKeys Txn.Apply Txn.Read \
-    Session.Get Session.List Session.NodeSessions Session.Renew \
+    Session.Get Session.List Session.NodeSessions Session.Renew Members.List \
     Internal.Failovers Internal.NodeInfo Internal.NodeDump Internal.ServiceDump \
     Internal.ServiceHealth Internal.NodeHealth Internal.Locks Internal.History \
     PreparedQuery.List PreparedQuery.Get PreparedQuery.Explain PreparedQuery.Execute \

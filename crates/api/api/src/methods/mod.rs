@@ -16,6 +16,7 @@ pub mod fixture;
 pub mod health;
 pub mod internal;
 pub mod kv;
+pub mod members;
 pub mod operator;
 pub mod query;
 mod redact;
@@ -48,6 +49,8 @@ const METHODS: &[MethodEntry] = &[
     write::<register::Remove>(),
     write::<restart::Begin>(),
     write::<restart::End>(),
+    write::<members::List>(),
+    write::<members::ForceLeave>(),
     lookup::<catalog::ListDatacenters>(),
     read::<catalog::ListNodes>(),
     read::<catalog::ListServices>(),

@@ -44,6 +44,10 @@ pub const LEFT_OUT: &str = "left_out";
 /// The tag of a server that can import Consul's state. Its value is where that server's log ends.
 pub const IMPORT: &str = "import";
 
+/// The tag of a server that has seen agents without gossip in the catalog, as its leader. Only then
+/// do members have to ask a server for the rest of the member list.
+pub const NO_GOSSIP: &str = "no_gossip";
+
 /// Returns `tags` with the tag that says whether ACLs are enabled. Consul's agents resolve tokens
 /// only once the servers advertise that ACLs are enabled.
 pub fn with_acls(mut tags: Tags, are_enabled: bool) -> Tags {
@@ -117,6 +121,15 @@ impl AgentTags {
         if let Some(port) = server.wan_join_port {
             tags.insert("wan_join_port".to_owned(), port.to_string());
         }
+        tags
+    }
+
+    /// Returns the tags with which a client agent without gossip is listed among the members.
+    pub fn tags_without_gossip(&self) -> Tags {
+        let mut tags = self.common_tags(ROLE_CLIENT);
+        // The catalog does not record that setting.
+        tags.remove(ACLS);
+        tags.insert("gossip".to_owned(), "0".to_owned());
         tags
     }
 

@@ -78,7 +78,7 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> Result<TcpStre
 ///
 /// # Errors
 /// The target is malformed, or the name does not resolve.
-pub(crate) async fn resolve(
+pub async fn resolve(
     target: &str,
     default_port: u16,
     limit: Duration,

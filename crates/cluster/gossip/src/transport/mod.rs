@@ -8,7 +8,7 @@ mod dial;
 mod stream;
 
 pub(crate) use bind::{PacketSocket, bind};
-pub use dial::{DialError, ResolveError};
-pub(crate) use dial::{dial, resolve};
+pub(crate) use dial::dial;
+pub use dial::{DialError, ResolveError, resolve};
 pub use stream::StreamError;
 pub(crate) use stream::{StreamCodec, StreamContent};

@@ -81,8 +81,8 @@ async fn fire(call: Call, RawBody(payload): RawBody) -> ApiResult<Response> {
     let filter = |name| call.query.get(name).unwrap_or_default();
     let event = Event::new(&call.tail, &payload, filter("node"), filter("service"), filter("tag"))?;
 
-    // This agent is not in a remote datacenter's LAN pool, so a server there broadcasts the event.
-    if call.app.api.is_remote(&call.context) {
+    // If this agent is not in the datacenter's LAN pool, a server broadcasts the event.
+    if call.app.api.is_remote(&call.context) || call.app.lacks_gossip() {
         call.write(EventFire { name: call.tail.clone(), payload: event.encode() }).await?;
     } else {
         let needed = [Resource::Event.write(&call.tail)];

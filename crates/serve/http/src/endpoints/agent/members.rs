@@ -1,5 +1,6 @@
 //! `/v1/agent/members`, `join`, `leave` and `force-leave`: gossip pool membership.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -8,9 +9,11 @@ use tokio::time::timeout;
 
 use herald_acl::{Access, Resource, TokenKind};
 use herald_api::filter::{MemberRow, RowKind};
+use herald_api::methods::members::{ForceLeave, ForceLeaveReply, List, MemberRecord};
 use herald_api::multi_error;
 use herald_gossip::pool::{JoinFailure, JoinOutcome, JoinTarget, Pool, PoolError};
-use herald_types::{Consistency, MemberStatus, RequestContext};
+use herald_gossip::tags;
+use herald_types::{Consistency, Member, MemberStatus, RequestContext};
 
 use super::filter::{parse_filter, respond_filtered};
 use super::shape::AgentMember;
@@ -21,7 +24,7 @@ use crate::query::{Query, quote_truncated};
 use crate::read::visible_rows;
 use crate::routes::Routes;
 
-/// How long `force-leave` looks for an unknown member in the catalog.
+/// How long an endpoint waits for what only the catalog knows about members.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Adds this group's routes.
@@ -35,7 +38,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 /// `GET /v1/agent/members?wan&filter`: Lists the members of a gossip pool.
 ///
-/// With `wan`, an agent that is not in the WAN pool returns `null`.
+/// With `wan`, an agent that is not in the WAN pool returns `null`. Agents without gossip have
+/// the port 0, and are left out while no server responds.
 ///
 /// - `segment`: Network segment; only `_all` is accepted.
 ///
@@ -45,7 +49,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 400: the request names a segment, or the filter is invalid.
 async fn members(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let viewer = call.viewer().await?;
-    let Call { app, query, .. } = call;
+    let Call { app, query, context, .. } = call;
     if let Some(segment) = query.get_non_empty("segment")
         && segment != "_all"
     {
@@ -55,7 +59,14 @@ async fn members(LocalCall(call): LocalCall) -> ApiResult<Response> {
     }
 
     let filter = parse_filter(&query, RowKind::Member)?;
-    let members = app.control.members(is_wan(&query));
+    let mut members = app.control.members(is_wan(&query));
+    if !is_wan(&query) && has_agents_without_gossip(&app, &members) {
+        // A later entry replaces an earlier one, such as that of an agent before it gave up gossip.
+        let all =
+            members.into_iter().chain(fetch_members(&app, &context).await.unwrap_or_default());
+        let by_name: BTreeMap<_, _> = all.map(|member| (member.name.clone(), member)).collect();
+        members = by_name.into_values().collect();
+    }
     respond_filtered(&app, filter, move |filter| {
         let matching = members
             .iter()
@@ -68,6 +79,20 @@ async fn members(LocalCall(call): LocalCall) -> ApiResult<Response> {
         visible_rows(body, &viewer, &[Resource::Node.read_all()])
     })
     .await
+}
+
+fn has_agents_without_gossip(app: &App, members: &[Member]) -> bool {
+    app.lacks_gossip() || members.iter().any(|member| member.tags.contains_key(tags::NO_GOSSIP))
+}
+
+/// Asks a server for the members that this agent does not know from gossip. A failure is not an
+/// error, because operators need the rest of the list most during an outage.
+async fn fetch_members(app: &App, context: &RequestContext) -> Option<Vec<Member>> {
+    let context = RequestContext::with_token(context.token.clone());
+    let request = List { is_all: app.lacks_gossip() };
+    let reply = timeout(CATALOG_TIMEOUT, app.api.write(&context, request)).await.ok()?.ok()?;
+    let records: Vec<MemberRecord> = reply.decode().ok()?;
+    Some(records.into_iter().filter_map(MemberRecord::parse).collect())
 }
 
 /// `PUT /v1/agent/join/:address?wan`: Joins the gossip pool of the agent at an address.
@@ -125,7 +150,7 @@ async fn leave(LocalCall(call): LocalCall) -> ApiResult<()> {
 /// If the agent is a server, it also marks the member in the WAN pool. With `wan`, the agent marks
 /// the member only in the WAN pool, and the name must include the datacenter, as in `s1.dc2`. A
 /// datacenter is forgotten once all its servers have left. A member that responds is left alone,
-/// and the response says so.
+/// and the response says so. An agent without gossip is removed at once, which needs a leader.
 ///
 /// - `prune`: Also removes the member from the member list.
 ///
@@ -137,6 +162,13 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let node = &call.tail;
     let prune = call.query.has("prune");
     let targets_wan = is_wan(&call.query);
+    if !targets_wan {
+        match remove_agent_without_gossip(&call).await? {
+            ForceLeaveReply { is_alive: true, .. } => return Ok(still_alive(node)),
+            ForceLeaveReply { is_found: true, .. } => return Ok(().into_response()),
+            ForceLeaveReply { .. } => {}
+        }
+    }
     let membership = app.membership()?;
     let pool = if targets_wan {
         let not_a_server = || ApiError::internal("Must be a server to change the WAN pool");
@@ -146,12 +178,7 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
     };
 
     if is_responding(pool, node).await {
-        // This is not an error. In Consul the request succeeds too, but the member then refutes
-        // that it has left, and stays in the pool.
-        let text = format!(
-            "{node} is alive, so nothing was changed: run `herald leave` there, or stop it first"
-        );
-        return Ok(text.into_response());
+        return Ok(still_alive(node));
     }
     // The catalog may still have a member that failed before this agent joined the LAN pool.
     let is_known = knows_member(pool, node) || (!targets_wan && has_agent_in_catalog(&call).await);
@@ -171,6 +198,29 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
         wan.force_leave(&wan_name, prune).await.map_err(to_api_error)?;
     }
     Ok(().into_response())
+}
+
+/// Has the servers remove the node in the request's path, if its agent runs without gossip.
+async fn remove_agent_without_gossip(call: &Call) -> ApiResult<ForceLeaveReply> {
+    let members = call.app.control.members(false);
+    if !has_agents_without_gossip(&call.app, &members) {
+        return Ok(ForceLeaveReply::default());
+    }
+    let context = RequestContext::with_token(call.context.token.clone());
+    let removal = call.app.api.write(&context, ForceLeave { node: call.tail.clone() });
+    if members.iter().all(|member| member.name != call.tail) {
+        return Ok(removal.await?);
+    }
+    // A member of the pool must remain removable without a leader.
+    let reply = timeout(CATALOG_TIMEOUT, removal).await;
+    Ok(reply.ok().and_then(Result::ok).unwrap_or_default())
+}
+
+/// This is not an error. In Consul the request succeeds too, but the member then refutes that it
+/// has left, and stays in the pool.
+fn still_alive(node: &str) -> Response {
+    format!("{node} is alive, so nothing was changed: run `herald leave` there, or stop it first")
+        .into_response()
 }
 
 /// Returns whether the member `name` is listed as alive and responds to a ping.
@@ -226,6 +276,11 @@ fn is_wan(query: &Query) -> bool {
 }
 
 impl App {
+    /// Returns whether this agent runs with `gossip = false`.
+    pub(crate) fn lacks_gossip(&self) -> bool {
+        self.local.node().lacks_gossip()
+    }
+
     /// Returns this agent's gossip pools.
     ///
     /// # Errors
