@@ -19,9 +19,12 @@
 //!   order to pass a load balancer again.
 //! - The leader calls the servers, never the reverse, so no agent can forge a roster.
 
+mod detector;
+mod duty;
 mod protocol;
 mod roster;
 mod server;
 
+pub use self::duty::start_detector;
 pub use self::protocol::ROSTER;
 pub use self::server::{Dependencies, Server};
