@@ -19,12 +19,15 @@
 //!   order to pass a load balancer again.
 //! - The leader calls the servers, never the reverse, so no agent can forge a roster.
 
+mod client;
 mod detector;
 mod duty;
+mod link;
 mod protocol;
 mod roster;
 mod server;
 
+pub use self::client::{Presence, SyncKind, pool_config};
 pub use self::duty::start_detector;
 pub use self::protocol::ROSTER;
 pub use self::server::{Dependencies, Server};
