@@ -117,9 +117,13 @@ impl TestAgent {
             key: "node_name",
             value: SettingValue::Text(name.to_owned()),
         });
-        let config =
+        let mut config =
             Config::load(&Flags { development: true, files, settings, ..Flags::default() })
                 .expect("the configuration is valid");
+        if config.identity.server {
+            // Tests expect a registration to be in the catalog once it is acknowledged.
+            config.local.sync.ack_timeout = Duration::from_secs(3);
+        }
 
         let agent = Agent::start(&config).await?;
         let listener = agent.http_addresses().first().expect("HTTP is enabled");
@@ -139,24 +143,25 @@ impl TestAgent {
 
     /// Returns the LAN gossip address.
     pub(crate) fn lan(&self) -> SocketAddr {
-        self.agent.membership().lan.address()
+        self.agent.membership().unwrap().lan.address()
     }
 
     /// Subscribes to the user events of the LAN pool.
     pub(crate) fn lan_events(&self) -> broadcast::Receiver<UserEvent> {
-        self.agent.membership().lan.subscribe_events()
+        self.agent.membership().unwrap().lan.subscribe_events()
     }
 
     /// Fires a `consul:new-leader` event in the LAN pool.
     pub(crate) async fn fire_new_leader_event(&self) {
         // The payload is the leader's name. `false` disables the coalescing of events.
-        let fired = self.agent.membership().lan.fire_event("consul:new-leader", b"n1", false);
+        let fired =
+            self.agent.membership().unwrap().lan.fire_event("consul:new-leader", b"n1", false);
         fired.await.expect("the event is within the size limit");
     }
 
     /// Returns the WAN gossip address.
     pub(crate) fn wan(&self) -> SocketAddr {
-        let wan = self.agent.membership().wan.as_ref();
+        let wan = self.agent.membership().unwrap().wan.as_ref();
         wan.expect("the agent is a server").address()
     }
 

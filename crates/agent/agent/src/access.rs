@@ -7,12 +7,12 @@ use herald_acl::{AccessControl, StartError, TokenKind};
 use herald_api::Api;
 use herald_config::Config;
 use herald_dns::{Access, Freshness};
-use herald_gossip::pool::Pool;
 use herald_gossip::tags::{self, Role};
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_types::{MemberStatus, Visibility};
 
+use super::peers::Peers;
 use super::reload::Reloader;
 
 /// Minimum interval between two scans of the members.
@@ -39,9 +39,9 @@ pub(super) fn start(
 
 /// Warns if an alive server's `acl.enabled` differs from this agent's. The warning is repeated only
 /// if all mismatches have disappeared in between.
-pub(super) fn warn_about_mismatch(config: &Config, lan: &Pool, tasks: &Tasks) {
+pub(super) fn warn_about_mismatch(config: &Config, peers: &Peers, tasks: &Tasks) {
     let is_enabled = config.acl.enabled;
-    let lan = lan.clone();
+    let peers = peers.clone();
     let consequence = if is_enabled {
         "has ACLs disabled, and so neither checks nor resolves tokens; set acl.enabled there"
     } else {
@@ -49,10 +49,10 @@ pub(super) fn warn_about_mismatch(config: &Config, lan: &Pool, tasks: &Tasks) {
          remove members; set acl.enabled here"
     };
     tasks.spawn_named("acl-mismatches", async move {
-        let mut changed = lan.members_changed();
+        let mut changed = peers.members_changed();
         let mut has_warned = false;
         loop {
-            let members = lan.members();
+            let members = peers.members();
             let mismatched = members.iter().find(|member| {
                 Role::from_tags(&member.tags) == Role::Server
                     && member.status == MemberStatus::Alive

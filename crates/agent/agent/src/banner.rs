@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use itertools::Itertools as _;
 
 use herald_config::{CertificateSource, Config};
-use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 
 use super::{Agent, VERSION, join_instructions};
@@ -38,8 +37,9 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
 
     if let CertificateSource::ClosedCluster(store) = &config.security.source
         && agent.has_created_cluster
+        && let Some(lan) = agent.peers.lan()
     {
-        let host = join_host(agent.membership().lan.address());
+        let host = join_host(lan.address());
         return format!("{lines}\n\n==> {}", join_instructions(store, &host));
     }
     format!("{lines}\n\n")
@@ -65,10 +65,12 @@ fn client_addresses(config: &Config, agent: &Agent) -> String {
 }
 
 fn cluster_address(config: &Config, agent: &Agent) -> String {
-    let Membership { lan, wan } = agent.membership();
     let ip = config.identity.serf_lan.ip();
+    let Some(lan) = agent.peers.lan() else {
+        return format!("{ip} (without gossip)");
+    };
     // A client agent is not in the WAN pool, but shows the port it would use, as Consul does.
-    let wan_address = wan.as_ref().map(Pool::address).or(config.identity.serf_wan);
+    let wan_address = agent.peers.wan().map(Pool::address).or(config.identity.serf_wan);
     format!("{ip} (LAN: {}, WAN: {})", lan.address().port(), port(wan_address.as_ref()))
 }
 
@@ -76,7 +78,7 @@ fn encryption(config: &Config, agent: &Agent) -> String {
     let tls = config.tls.rpc();
     format!(
         "Gossip: {}, TLS-Outgoing: {}, TLS-Incoming: {}, Auto-Encrypt-TLS: {}",
-        agent.membership().lan.is_encrypted(),
+        agent.peers.lan().is_some_and(Pool::is_encrypted),
         tls.verifies_servers(),
         tls.verify_incoming,
         config.tls.requests_certificate || config.tls.signs_certificates

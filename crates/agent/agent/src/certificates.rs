@@ -30,12 +30,14 @@ metrics! {
 }
 
 /// Starts the tasks that watch the TLS files and the TLS settings of the servers in `lan`.
-pub(super) fn start(config: &Config, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
+pub(super) fn start(config: &Config, lan: Option<&Pool>, metrics: &Metrics, tasks: &Tasks) {
     let metrics = TlsMetrics::new(metrics);
     for (protocol, tls) in config.certificates.clone() {
         tasks.spawn_named("tls-files", watch_files(protocol, tls, metrics.clone()));
     }
-    tasks.spawn_named("tls-mismatches", log_mismatches(tls_mode(config), lan.clone()));
+    if let Some(lan) = lan {
+        tasks.spawn_named("tls-mismatches", log_mismatches(tls_mode(config), lan.clone()));
+    }
 }
 
 /// Returns how this agent uses TLS for RPC, as it advertises in gossip.

@@ -1,6 +1,6 @@
 //! How a client agent reaches the replicated state. It tracks the servers of its datacenter through
-//! gossip. For each name that is queried over DNS it keeps a cache entry: a local copy of the
-//! catalog data for that name.
+//! gossip, or else through one of them. For each name that is queried over DNS it keeps a cache
+//! entry: a local copy of the catalog data for that name.
 //!
 //! A server tracks the other servers in the same way, so that it can ask them to confirm that they
 //! have applied a drain (the removal of an instance from lookups).
@@ -14,14 +14,16 @@ use herald_agent_cache::{AgentCache, ViewFile};
 use herald_api::{Api, Servers};
 use herald_config::Config;
 use herald_dns::Freshness;
-use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::{Server, is_non_herald_server};
 use herald_local::Local;
+use herald_presence::{Presence, SyncKind};
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::{Reader, open_client};
 use herald_types::{Datacenter, Member, MemberStatus};
+
+use crate::peers::Peers;
 
 /// How long a restarted client agent delays its checks and HTTP while it does not know of any
 /// server.
@@ -39,16 +41,20 @@ pub(super) struct ClientState {
     pub(super) restored_names_ttl: Option<Duration>,
 }
 
-/// Opens an API that forwards to the servers in the LAN pool, and starts the cache that feeds DNS.
+/// Opens an API that forwards to the servers among `peers`, and starts the cache that feeds DNS.
 /// herald and Consul servers are treated alike.
 pub(super) async fn open_api(
     config: &Config,
-    membership: &Membership,
+    peers: &Peers,
     freshness: &Arc<Freshness>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> ClientState {
-    let servers = Servers::new(&config.rpc_pool, metrics, tasks);
+    let pool_config = match peers {
+        Peers::Gossip(_) => config.rpc_pool.clone(),
+        Peers::Servers(_) => herald_presence::pool_config(&config.rpc_pool),
+    };
+    let servers = Servers::new(&pool_config, metrics, tasks);
     servers.start_rebalancing(tasks);
     let (writer, reader) = open_client();
     let api = Api::for_client(config.api.clone(), servers.clone());
@@ -66,19 +72,67 @@ pub(super) async fn open_api(
     let cache =
         AgentCache::start_local(&api, writer, reader.clone(), on_contact, file, metrics, tasks);
 
-    let cache_handle = cache.clone();
-    watch_servers(&membership.lan, config, tasks, move |current| {
+    match peers {
+        Peers::Gossip(membership) => {
+            follow_gossip(&membership.lan, config, servers, cache.clone(), tasks);
+        }
+        Peers::Servers(presence) => start_presence(presence, config, servers, api.clone(), tasks),
+    }
+    ClientState { api, reader, cache, restored_names_ttl }
+}
+
+/// Keeps `servers` current from the LAN pool.
+fn follow_gossip(
+    lan: &Pool,
+    config: &Config,
+    servers: Servers,
+    cache: Option<AgentCache>,
+    tasks: &Tasks,
+) {
+    watch_servers(lan, config, tasks, move |current| {
         servers.set_consul(current.has_consul);
         servers.set(&current.alive, &current.failed);
         if !current.alive_changed {
             return;
         }
         tracing::info!("known servers: {:?}", current.alive);
-        if let Some(cache) = &cache_handle {
+        if let Some(cache) = &cache {
             cache.servers_changed();
         }
     });
-    ClientState { api, reader, cache, restored_names_ttl }
+}
+
+/// Connects an agent without gossip, which keeps `servers` current.
+fn start_presence(
+    presence: &Arc<Presence>,
+    config: &Config,
+    servers: Servers,
+    api: Api,
+    tasks: &Tasks,
+) {
+    let presence = Arc::clone(presence);
+    let tls = config.rpc_pool.tls.clone();
+    tasks.spawn_named("presence", async move {
+        if let Some(tls) = tls {
+            tls.wait_until_issued().await;
+        }
+        presence.run(&api, &servers).await;
+    });
+}
+
+/// Syncs the local services of an agent without gossip whenever its server shows the need. Unlike
+/// elections and changes of the servers, that does not make all agents sync at once.
+pub(super) fn sync_on_request(presence: &Arc<Presence>, local: &Local, tasks: &Tasks) {
+    let presence = Arc::clone(presence);
+    let local = local.clone();
+    tasks.spawn_named("presence-sync", async move {
+        loop {
+            match presence.sync_needed().await {
+                SyncKind::Full => local.servers_changed(),
+                SyncKind::Retry => local.retry_sync(),
+            }
+        }
+    });
 }
 
 /// Opens the file of saved names, unless DNS could never answer from it.
@@ -98,10 +152,10 @@ async fn open_view_file(config: &Config, api: &Api) -> Option<ViewFile> {
 /// During a restart, requests queue in the HTTP socket, among them session renewals and the reads
 /// of lock holders. If they were served immediately, they would all fail for lack of a server.
 /// So would the alias checks that mirror another node.
-pub(super) async fn wait_for_rejoin(lan: &Pool, api: &Api) {
+pub(super) async fn wait_for_rejoin(peers: &Peers, api: &Api) {
     let rejoined = async {
         // `known_servers` is `None` on a server, so a server never waits here.
-        while lan.rejoins() && api.known_servers() == Some(0) {
+        while peers.lan().is_none_or(Pool::rejoins) && api.known_servers() == Some(0) {
             tokio::time::sleep(REJOIN_POLL_INTERVAL).await;
         }
     };

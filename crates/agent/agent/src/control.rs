@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use herald_api::Api;
 use herald_config::Config;
 use herald_dns as dns;
-use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_http::control::{AgentDescription, Control, DiagnosisFuture, LeaveFuture, ReloadFuture};
 use herald_operator::activity::Activity;
@@ -23,6 +22,7 @@ use herald_runtime::log::Monitor;
 use herald_types::{Member, RequestContext};
 
 use super::leave::LeaveCoordinator;
+use super::peers::Peers;
 use super::reload::Reloader;
 use super::security::{OPEN_NOTICE, has_open_server};
 use super::{REVISION, VERSION};
@@ -41,7 +41,7 @@ pub(super) struct AgentControl {
     pub(super) monitor: Monitor,
     pub(super) doctor: Arc<Doctor>,
     pub(super) activity: Arc<Activity>,
-    pub(super) membership: Membership,
+    pub(super) peers: Peers,
     pub(super) leaver: Arc<LeaveCoordinator>,
     pub(super) reloader: Arc<Reloader>,
 }
@@ -64,8 +64,10 @@ impl Control for AgentControl {
     }
 
     fn members(&self, wan: bool) -> Vec<Member> {
-        let pool = if wan { self.membership.wan.as_ref() } else { Some(&self.membership.lan) };
-        pool.map(|pool| pool.members().to_vec()).unwrap_or_default()
+        if !wan {
+            return self.peers.members().to_vec();
+        }
+        self.peers.wan().map(|pool| pool.members().to_vec()).unwrap_or_default()
     }
 
     fn monitor(&self) -> &Monitor {
@@ -90,8 +92,8 @@ impl Control for AgentControl {
             ("raft", self.raft_stats()),
             ("runtime", runtime_stats()),
             ("security", self.security_stats()),
-            ("serf_lan", pool_stats(&self.membership.lan)),
-            ("serf_wan", self.membership.wan.as_ref().map(pool_stats).unwrap_or_default()),
+            ("serf_lan", self.peers.lan().map(pool_stats).unwrap_or_default()),
+            ("serf_wan", self.peers.wan().map(pool_stats).unwrap_or_default()),
         ];
         // Omit the groups that do not apply, such as `raft` on a client agent.
         let shown = groups.into_iter().filter(|(_, stats)| !stats.is_empty());
@@ -145,7 +147,7 @@ impl AgentControl {
 
     /// Returns whether the cluster is open, and if so how to close it.
     fn security_stats(&self) -> StatsGroup {
-        if self.is_open || has_open_server(&self.membership.lan.members()) {
+        if self.is_open || has_open_server(&self.peers.members()) {
             return group([("cluster", "open".to_owned()), ("notice", OPEN_NOTICE.to_owned())]);
         }
         group([("cluster", "closed".to_owned())])

@@ -63,6 +63,9 @@ pub enum StartError {
     /// None of the agents listed in `start_join` was reached.
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// An agent without gossip has reached none of the servers in `start_join`.
+    #[error("cannot join: no server accepts a connection at {0:?}")]
+    NoServer(Vec<std::net::SocketAddr>),
     /// The persisted tokens or the audit log cannot be opened.
     #[error(transparent)]
     Access(#[from] herald_acl::StartError),

@@ -66,7 +66,7 @@ async fn join_targets(pool: &Pool, targets: &[JoinTarget]) -> JoinOutcome {
 /// Replaces each `exec=…` or `provider=…` entry with the addresses that it finds. `Pool::join` does
 /// not do this itself, because its targets may come from an HTTP request, which must not be able to
 /// run a program.
-async fn discover(configured: &[JoinTarget]) -> Vec<JoinTarget> {
+pub(super) async fn discover(configured: &[JoinTarget]) -> Vec<JoinTarget> {
     let mut targets = Vec::new();
     for target in configured {
         // Any other entry is a plain address. `parse` does not fail here, because loading the

@@ -9,10 +9,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use herald_api::methods::register::Deregister;
+use herald_api::{Api, TokenKind};
 use herald_gossip::membership::Membership;
 use herald_http::control::{LeaveError, LeaveFuture};
+use herald_local::Local;
 use herald_raft::{Raft, ServerId, Status};
 use herald_runtime::task::Tasks;
+use herald_store::catalog::Deregistration;
 
 /// Why an agent exits without having received a signal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,10 +77,20 @@ pub(super) struct RaftMembership {
     pub(super) drain_timeout: Duration,
 }
 
+/// How an agent tells the cluster that it leaves.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "an agent has one")]
+pub(super) enum Departure {
+    /// It leaves its pools, and the leader removes its node.
+    Gossip(Membership),
+    /// It removes its node itself.
+    Catalog { api: Api, local: Local },
+}
+
 /// Coordinates the agent's graceful leave.
 #[derive(Debug)]
 pub(super) struct LeaveCoordinator {
-    membership: Membership,
+    departure: Departure,
     /// `None` on a client agent.
     raft_membership: Option<RaftMembership>,
     progress: watch::Sender<LeaveState>,
@@ -86,13 +100,13 @@ pub(super) struct LeaveCoordinator {
 
 impl LeaveCoordinator {
     pub(super) fn new(
-        membership: Membership,
+        departure: Departure,
         raft_membership: Option<RaftMembership>,
         exit: ExitSignal,
         tasks: Tasks,
     ) -> Arc<Self> {
         Arc::new(Self {
-            membership,
+            departure,
             raft_membership,
             progress: watch::Sender::new(LeaveState::Member),
             exit,
@@ -136,8 +150,6 @@ impl LeaveCoordinator {
 
     /// Gives up leadership, leaves the pools, and then waits for the other servers to remove this
     /// server from the Raft configuration. They may need this server's vote to commit the removal.
-    ///
-    /// The agent leaves the WAN pool first, and stays in the LAN pool until that is done.
     async fn leave(&self) {
         if let Some(raft_membership) = &self.raft_membership {
             // The leader hears of the leave through gossip, and then asks this server whether it is
@@ -146,20 +158,14 @@ impl LeaveCoordinator {
             raft_membership.transfer_leadership().await;
         }
 
-        let mut pools = Vec::new();
-        if let Some(wan) = &self.membership.wan {
-            pools.push(("WAN", wan));
-        }
-        pools.push(("LAN", &self.membership.lan));
-        for (name, pool) in pools {
-            if let Err(error) = pool.leave().await {
-                let reason = format!("cannot leave the {name} pool: {error}");
-                tracing::error!("{reason}");
-                let failed = LeaveState::Failed(LeaveError { reason });
-                drop(self.progress.send_replace(failed));
-                return;
-            }
-            tracing::info!("left the {name} pool");
+        let result = match &self.departure {
+            Departure::Gossip(membership) => leave_pools(membership).await,
+            Departure::Catalog { api, local } => deregister(api, local).await,
+        };
+        if let Err(error) = result {
+            tracing::error!("{}", error.reason);
+            drop(self.progress.send_replace(LeaveState::Failed(error)));
+            return;
         }
 
         if let Some(raft_membership) = &self.raft_membership {
@@ -168,6 +174,38 @@ impl LeaveCoordinator {
         drop(self.progress.send_replace(LeaveState::Left));
         self.exit.trigger(ExitReason::Left);
     }
+}
+
+/// Leaves the WAN pool first, and stays in the LAN pool until that is done.
+async fn leave_pools(membership: &Membership) -> Result<(), LeaveError> {
+    let mut pools = Vec::new();
+    if let Some(wan) = &membership.wan {
+        pools.push(("WAN", wan));
+    }
+    pools.push(("LAN", &membership.lan));
+    for (name, pool) in pools {
+        if let Err(error) = pool.leave().await {
+            return Err(LeaveError { reason: format!("cannot leave the {name} pool: {error}") });
+        }
+        tracing::info!("left the {name} pool");
+    }
+    Ok(())
+}
+
+/// Removes the node of an agent without gossip from the catalog.
+async fn deregister(api: &Api, local: &Local) -> Result<(), LeaveError> {
+    let pause = local.pause_sync().await;
+    let node = local.node();
+    let request = Deregister::with_owner(node.id, Deregistration::Node(node.name.clone()));
+    if let Err(error) = api.write(&api.own_context(TokenKind::Agent), request).await {
+        return Err(LeaveError {
+            reason: format!("cannot remove this node from the catalog: {error}"),
+        });
+    }
+    // The sync stays paused for good, or it would register the node again.
+    std::mem::forget(pause);
+    tracing::info!("removed this node from the catalog");
+    Ok(())
 }
 
 impl RaftMembership {

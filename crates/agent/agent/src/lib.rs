@@ -19,7 +19,8 @@
 //!    `raft::Storage` verifies the Raft log. A recovery from `peers.json` needs gossip, so it
 //!    postpones opening the log to step 4.
 //! 3. `pools` loads the keyrings and starts the WAN pool, then the LAN pool, whose tags advertise
-//!    the WAN port. Each rejoins the members it knew.
+//!    the WAN port. Each rejoins the members it knew. An agent without gossip instead looks up the
+//!    servers that it is to join.
 //! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
 //!    duties. On a client agent it instead starts request forwarding, the cache (local copies of
 //!    catalog data, kept current from the servers) and DNS.
@@ -55,6 +56,7 @@ mod leave;
 pub mod logging;
 mod networks;
 mod operations;
+mod peers;
 mod pid_file;
 mod pools;
 mod readiness;
@@ -120,7 +122,9 @@ pub struct Agent {
     /// Closes the RPC port and waits for the calls in flight. `None` on a client agent.
     rpc_drain: Option<rpc::Drain>,
     local: Local,
-    membership: Membership,
+    peers: peers::Peers,
+    /// Serves the agents without gossip. `None` on a client agent.
+    presence: Option<Arc<herald_presence::Server>>,
     leaver: Arc<leave::LeaveCoordinator>,
     exit: leave::ExitSignal,
     restarts: Option<local::RestartReporter>,
@@ -156,9 +160,9 @@ impl Agent {
         &self.local
     }
 
-    /// Returns the agent's gossip pools.
-    pub fn membership(&self) -> &Membership {
-        &self.membership
+    /// Returns the agent's gossip pools, or `None` if it runs without gossip.
+    pub fn membership(&self) -> Option<&Membership> {
+        self.peers.gossip()
     }
 
     /// Returns a client of the agent's HTTP API that needs no socket.
@@ -222,6 +226,9 @@ impl Agent {
         if let Some(raft) = &self.raft {
             // If the transfer times out, the other servers elect a leader as usual.
             drop(tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.step_down()).await);
+        }
+        if let Some(presence) = &self.presence {
+            presence.stop();
         }
         if let Some(drain) = &self.rpc_drain {
             drain.run(RPC_DRAIN_TIMEOUTS).await;

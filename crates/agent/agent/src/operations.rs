@@ -25,7 +25,8 @@ pub(super) struct Components<'a> {
     pub(super) reader: &'a Reader,
     /// `None` on a client agent.
     pub(super) raft: Option<&'a Raft>,
-    pub(super) lan: &'a Pool,
+    /// `None` without gossip.
+    pub(super) lan: Option<&'a Pool>,
     /// `None` if DNS is disabled.
     pub(super) dns: Option<dns::Handle>,
 }
@@ -64,7 +65,7 @@ pub(super) fn start(
 
     let doctor = Doctor {
         api: api.clone(),
-        lan: lan.clone(),
+        lan: lan.cloned(),
         raft_directory,
         certificates: config.certificates.clone(),
         running: Mutex::default(),

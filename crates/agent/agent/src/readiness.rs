@@ -43,6 +43,8 @@ const SETTLE_TIME: Duration = Duration::from_millis(250);
 
 /// How often the phase is recomputed until it is final.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Each member adds this to that interval, because each poll looks up all of them.
+const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(25);
 
 /// How long this server delays an unknown agent's calls while it tries to join that agent.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,6 +71,8 @@ struct Progress {
     agents: HashMap<String, AgentProgress>,
     /// The addresses of the callers that this server has tried to join.
     tried_addresses: HashSet<IpAddr>,
+    /// Whether there are agents of an earlier cluster that gossip does not list.
+    has_unlisted_agents: bool,
 }
 
 struct AgentProgress {
@@ -94,7 +98,8 @@ impl Readiness {
         readiness.update();
         tasks.spawn_named("readiness", async move {
             while polled.update() {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                let members = u32::try_from(polled.lan.members().len()).unwrap_or(u32::MAX);
+                tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_MEMBER * members).await;
             }
         });
         readiness
@@ -112,6 +117,15 @@ impl Readiness {
         // A failure is ignored: the caller may not be an agent, or may not gossip on the default
         // port.
         drop(tokio::time::timeout(JOIN_TIMEOUT, self.lan.join(&targets, ignore_old)).await);
+        self.update();
+    }
+
+    /// Waits for registrations as long as possible, because an agent without gossip has come from
+    /// an earlier cluster. Nothing tells how many more there are.
+    pub(super) fn expect_unlisted_agents(&self) {
+        if let Some(progress) = &mut *self.progress.lock() {
+            progress.has_unlisted_agents = true;
+        }
         self.update();
     }
 
@@ -186,7 +200,7 @@ impl Progress {
             member.status == MemberStatus::Alive && Role::from_tags(&member.tags) == Role::Client
         });
         // Do not stop at the first unfinished agent, so that the settle times run concurrently.
-        let mut are_all_done = true;
+        let mut are_all_done = !self.has_unlisted_agents;
         for agent in agents {
             if !self.has_registered(agent, catalog, now) {
                 are_all_done = false;

@@ -67,6 +67,13 @@ pub(super) fn assemble(
     let mut config = Config::new(&host, &identity);
     (values.components)(&mut config);
 
+    let join = &config.gossip.lan.join;
+    if !identity.has_gossip && join.start.is_empty() && join.retry.is_empty() {
+        return Err(tree
+            .problem("gossip", "false needs the address of a server in retry_join")
+            .into());
+    }
+
     config.acl.enabled |= has_legacy_acl_switch(tree);
     config.leader.has_acls = config.acl.enabled;
     if config.acl.enabled {

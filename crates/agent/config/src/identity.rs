@@ -13,7 +13,8 @@ use herald_pki::Role;
 use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_types::{
-    self as types, Build, CONSUL_VERSION, Datacenter, Meta, NodeId, NodeName, VERSION_KEY,
+    self as types, Build, CONSUL_VERSION, Datacenter, Meta, NO_GOSSIP_KEY, NodeId, NodeName,
+    VERSION_KEY,
 };
 
 use super::addresses::{HttpAddresses, ip, ip_list, ips_and_sockets, ipv4, ipv6, port};
@@ -68,7 +69,7 @@ keys! {
             => key_with("addresses.dns_tls", |field| Some(ip_list(field))),
         /// Port on which a server accepts RPCs from agents and other servers.
         server_port: Option<u16> = Some(8300) => port("ports.server"),
-        /// Port for LAN gossip. It cannot be disabled.
+        /// Port for LAN gossip. Only `gossip = false` disables it.
         lan_port: u16 = 8301 => key("ports.serf_lan"),
         /// Port for WAN gossip; -1 disables it.
         wan_port: Option<u16> = Some(8302) => port("ports.serf_wan"),
@@ -113,6 +114,9 @@ keys! {
                 .shown_as("Version", as_string),
         /// Runs the agent as a server, which holds a replica of the catalog.
         server: bool => key("server").shown("ServerMode"),
+        /// With `false`, a client agent runs [without gossip](no-gossip.md): it opens no port to
+        /// other agents, and only dials the RPC port of the servers in `retry_join`.
+        has_gossip: bool = true => key("gossip").shown("Gossip"),
         /// Lets this server bootstrap a cluster on its own. Equivalent to a `bootstrap_expect` of
         /// 1.
         bootstrap: bool => key("bootstrap").shown("Bootstrap"),
@@ -272,6 +276,15 @@ impl Identity {
             let text = "cannot be disabled on a server, because agents connect to it";
             return reject("ports.server", text);
         }
+        if self.server && !self.has_gossip {
+            return reject("gossip", "cannot be disabled on a server");
+        }
+        if self.meta.get(NO_GOSSIP_KEY).is_some() {
+            return reject(
+                "node_meta",
+                &format!("{NO_GOSSIP_KEY} is reserved: set gossip = false"),
+            );
+        }
         if host.dns_tls_port.is_some() && host.dns_port.is_none() {
             return reject("ports.dns_tls", "needs ports.dns, which is disabled");
         }
@@ -313,7 +326,7 @@ impl Identity {
         node
     }
 
-    /// Returns the configured metadata, with the locality and the Consul version added.
+    /// Returns the configured metadata, with the keys that the agent adds itself.
     fn node_meta(&self) -> Meta {
         // Put the locality in the metadata too, because older Consul servers store a node's
         // metadata but not its locality.
@@ -322,8 +335,11 @@ impl Identity {
             None => self.meta.clone(),
         };
         let pairs = meta.iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
-        let version = (VERSION_KEY.to_owned(), self.consul_version.to_string());
-        Meta::from_pairs(pairs.chain([version]))
+        let mut added = vec![(VERSION_KEY.to_owned(), self.consul_version.to_string())];
+        if !self.has_gossip {
+            added.push((NO_GOSSIP_KEY.to_owned(), env!("CARGO_PKG_VERSION").to_owned()));
+        }
+        Meta::from_pairs(pairs.chain(added))
     }
 
     /// Returns the directory for registrations and the Raft log, or `None` in development mode,

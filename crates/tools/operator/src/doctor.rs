@@ -82,8 +82,8 @@ impl Status {
 pub struct Doctor {
     /// Queries the servers.
     pub api: Api,
-    /// The LAN pool.
-    pub lan: Pool,
+    /// The LAN pool, unless the agent runs without gossip.
+    pub lan: Option<Pool>,
     /// The directory of the Raft log, if this is a server that has one.
     pub raft_directory: Option<PathBuf>,
     /// The certificates in use.
@@ -131,10 +131,13 @@ impl Doctor {
     /// port that is closed for just one of them goes unnoticed until gossip misjudges which members
     /// have failed.
     async fn check_gossip(&self) -> Vec<Finding> {
-        let members = self.lan.members();
+        let Some(lan) = &self.lan else {
+            return Vec::new();
+        };
+        let members = lan.members();
         let others = members
             .iter()
-            .filter(|member| member.status == MemberStatus::Alive && member.name != self.lan.name())
+            .filter(|member| member.status == MemberStatus::Alive && member.name != lan.name())
             // `false` sorts first, so servers are pinged in preference to other agents.
             .sorted_by_key(|member| Role::from_tags(&member.tags) != Role::Server)
             .take(MAX_PINGED)
@@ -142,7 +145,7 @@ impl Doctor {
 
         let mut pings = Vec::new();
         for member in &others {
-            pings.push(self.ping(member));
+            pings.push(Self::ping(lan, member));
         }
         let results = join_all(pings).await;
 
@@ -152,9 +155,9 @@ impl Doctor {
         ]
     }
 
-    async fn ping<'a>(&self, member: &'a Member) -> PingResult<'a> {
+    async fn ping<'a>(lan: &Pool, member: &'a Member) -> PingResult<'a> {
         let (udp, tcp) =
-            tokio::join!(self.lan.responds_to_udp_ping(member), self.lan.responds_to_ping(member));
+            tokio::join!(lan.responds_to_udp_ping(member), lan.responds_to_ping(member));
         PingResult { member, udp, tcp }
     }
 }

@@ -4,6 +4,7 @@
 //! Until the certificate has arrived, the agent takes part in gossip and serves HTTP and DNS, but
 //! neither makes nor accepts calls.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,10 +24,11 @@ use herald_runtime::fs;
 use herald_runtime::retry::Backoff;
 use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_tls::{Tls, TlsError};
-use herald_types::{MemberStatus, NodeName, RequestContext};
+use herald_types::{Datacenter, MemberStatus, NodeName, RequestContext};
 
 use super::rotation;
 use crate::leave::{ExitReason, ExitSignal};
+use crate::peers::Peers;
 
 /// The first and the longest delay before the servers are asked again.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -86,6 +88,9 @@ pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
         }
     }
 
+    if !config.identity.has_gossip {
+        return Ok(is_new);
+    }
     // Use the first gossip key that exists: the configured key, the key in the saved keyring, the
     // key in the join secret, or the key that is derived from the CA's key.
     let mut key =
@@ -141,7 +146,7 @@ pub(crate) fn is_pending(config: &Config) -> bool {
 }
 
 /// Starts the task that gets the certificate. Makes the agent exit if its join secret is refused.
-pub(crate) fn start(config: &Config, membership: &Membership, exit: &ExitSignal, tasks: &Tasks) {
+pub(crate) fn start(config: &Config, peers: &Peers, exit: &ExitSignal, tasks: &Tasks) {
     let Some(store) = config.security.source.store() else {
         return;
     };
@@ -150,7 +155,7 @@ pub(crate) fn start(config: &Config, membership: &Membership, exit: &ExitSignal,
     };
     let applicant = Applicant {
         config: Arc::new(config.clone()),
-        membership: membership.clone(),
+        peers: peers.clone(),
         store: store.clone(),
         tls: tls.clone(),
     };
@@ -165,9 +170,17 @@ pub(crate) fn start(config: &Config, membership: &Membership, exit: &ExitSignal,
 /// An agent whose certificate comes from the cluster.
 struct Applicant {
     config: Arc<Config>,
-    membership: Membership,
+    peers: Peers,
     store: Store,
     tls: Tls,
+}
+
+/// A server that may issue the certificate.
+#[derive(Clone, PartialEq)]
+struct Candidate {
+    name: String,
+    address: SocketAddr,
+    datacenter: Datacenter,
 }
 
 impl Applicant {
@@ -183,8 +196,10 @@ impl Applicant {
         {
             self.obtain(|| Credential::Proof(secret.proof.clone())).await?;
         }
-        if self.config.identity.server {
-            rotation::follow(self.store, &self.membership).await;
+        if self.config.identity.server
+            && let Some(membership) = self.peers.gossip()
+        {
+            rotation::follow(self.store, membership).await;
         }
         Ok(())
     }
@@ -254,7 +269,7 @@ impl Applicant {
     /// Requests a certificate from `server`, and starts to use it.
     async fn enrol_at(
         &self,
-        server: &tags::Server,
+        server: &Candidate,
         credential: Credential,
     ) -> Result<(), CredentialsError> {
         let tls = self.tls.for_datacenter(&server.datacenter);
@@ -266,13 +281,24 @@ impl Applicant {
 
     /// Returns the other alive servers. Those in the WAN pool count too, because the first server
     /// of a new datacenter has no other server in its LAN pool.
-    fn servers(&self) -> Vec<tags::Server> {
-        let Membership { lan, wan } = &self.membership;
+    fn servers(&self) -> Vec<Candidate> {
+        let Membership { lan, wan } = match &self.peers {
+            Peers::Gossip(membership) => membership,
+            Peers::Servers(presence) => {
+                let candidate = |address: SocketAddr| Candidate {
+                    name: address.to_string(),
+                    address,
+                    datacenter: self.config.identity.datacenter.clone(),
+                };
+                return presence.all_addresses().into_iter().map(candidate).collect();
+            }
+        };
         let mut servers = Vec::new();
         for pool in std::iter::once(lan).chain(wan) {
             for server in pool.members().iter().filter_map(tags::Server::from_member) {
                 if server.status == MemberStatus::Alive && server.name != pool.name() {
-                    servers.push(server);
+                    let tags::Server { name, address, datacenter, .. } = server;
+                    servers.push(Candidate { name, address, datacenter });
                 }
             }
         }

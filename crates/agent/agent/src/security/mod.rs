@@ -23,7 +23,8 @@ pub(super) fn is_open(config: &Config) -> bool {
     let gossip = &config.gossip;
     let has_key =
         gossip.encrypt.is_some() || gossip.lan.keyring_file.as_deref().is_some_and(Path::exists);
-    let is_gossip_closed = has_key && gossip.verify_incoming && gossip.verify_outgoing;
+    let is_gossip_closed = !config.identity.has_gossip
+        || (has_key && gossip.verify_incoming && gossip.verify_outgoing);
 
     let tls = config.tls.rpc();
     // Unless ACLs deny by default, `auto_encrypt.allow_tls` gives a certificate to every caller.

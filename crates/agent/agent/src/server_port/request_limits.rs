@@ -8,10 +8,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use herald_gossip::pool::Pool;
+use herald_presence::ROSTER;
 use herald_raft::Raft;
 use herald_rpc::{
-    Archive, BoxFuture, Call, CallResult, MessageStream, RATE_LIMIT_EXCEEDED, SUBSCRIBE, Service,
-    ServiceError, Upload,
+    Archive, BoxFuture, Call, CallResult, MessageStream, PRESENCE, RATE_LIMIT_EXCEEDED, SUBSCRIBE,
+    Service, ServiceError, Upload,
 };
 use herald_runtime::rate_limit::{RequestKind, RequestLimiter, RequestPort};
 use herald_types::MemberStatus;
@@ -48,12 +49,12 @@ const LEFT_OUT: &str = "No cluster leader: the cluster was recovered without thi
 pub(crate) struct LimitedService<S> {
     pub(crate) service: S,
     pub(crate) limiter: Arc<RequestLimiter>,
-    pub(crate) raft: Option<Raft>,
+    pub(crate) raft: Raft,
     pub(crate) wan: Option<Pool>,
     /// Is notified of each agent that connects, so that a new server can join unknown agents.
-    pub(crate) readiness: Option<Arc<Readiness>>,
-    /// `None` on a client agent.
-    pub(crate) subscriptions: Option<Subscriptions>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) subscriptions: Subscriptions,
+    pub(crate) presence: Arc<herald_presence::Server>,
 }
 
 impl<S> LimitedService<S> {
@@ -62,16 +63,14 @@ impl<S> LimitedService<S> {
     fn is_server(&self, ip: IpAddr) -> bool {
         let is_ip = |other: IpAddr| other.to_canonical() == ip.to_canonical();
         // In this datacenter, Raft decides, because any member can claim in gossip to be a server.
-        let in_raft = |raft: &Raft| {
-            let status = raft.status();
-            status.servers.iter().any(|server| is_ip(server.peer.address.ip()))
-        };
+        let in_raft =
+            self.raft.status().servers.iter().any(|server| is_ip(server.peer.address.ip()));
         let in_wan = |wan: &Pool| {
             let members = wan.members();
             let mut present = members.iter().filter(|member| member.status != MemberStatus::Left);
             present.any(|member| is_ip(member.address))
         };
-        self.raft.as_ref().is_some_and(in_raft) || self.wan.as_ref().is_some_and(in_wan)
+        in_raft || self.wan.as_ref().is_some_and(in_wan)
     }
 }
 
@@ -79,7 +78,7 @@ impl<S: Service> Service for LimitedService<S> {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         // herald agents avoid a server that is left out, because of its gossip tag. Consul agents
         // do not know that tag, so reject their calls.
-        if self.raft.as_ref().is_some_and(Raft::is_left_out) {
+        if self.raft.is_left_out() {
             let error = ServiceError::Method(LEFT_OUT.to_owned());
             return Box::pin(std::future::ready(Err(error)));
         }
@@ -91,8 +90,10 @@ impl<S: Service> Service for LimitedService<S> {
             let error = ServiceError::Method(format!("{RATE_LIMIT_EXCEEDED}: {exceeded}"));
             return Box::pin(std::future::ready(Err(error)));
         }
-        match &self.subscriptions {
-            Some(subscriptions) if call.method == SUBSCRIBE => Box::pin(subscriptions.accept(call)),
+        match call.method {
+            SUBSCRIBE => Box::pin(self.subscriptions.accept(call)),
+            PRESENCE => Box::pin(self.presence.accept(call)),
+            ROSTER => Box::pin(self.presence.serve_roster(call)),
             _ => self.service.call(call),
         }
     }
@@ -102,22 +103,18 @@ impl<S: Service> Service for LimitedService<S> {
             let is_server = || self.is_server(call.peer);
             self.limiter.check(call.peer, RequestPort::Rpc, RequestKind::Read, is_server).is_ok()
         };
-        match &self.subscriptions {
-            Some(subscriptions) => Box::pin(subscriptions.serve(call, stream, may_read)),
-            None => Box::pin(async {}),
+        match call.method {
+            PRESENCE => Box::pin(self.presence.serve(call, stream)),
+            _ => Box::pin(self.subscriptions.serve(call, stream, may_read)),
         }
     }
 
     fn is_blocking(&self, call: Call<'_>) -> bool {
-        call.method == SUBSCRIBE || self.service.is_blocking(call)
+        matches!(call.method, SUBSCRIBE | PRESENCE) || self.service.is_blocking(call)
     }
 
     fn agent_connected(&self, address: IpAddr) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            if let Some(readiness) = &self.readiness {
-                readiness.meet(address).await;
-            }
-        })
+        Box::pin(self.readiness.meet(address))
     }
 
     fn snapshot<'a>(

@@ -7,30 +7,31 @@ use herald_api::{Api, methods};
 use herald_config::Config;
 use herald_dns as dns;
 use herald_gossip::admission::WanAdmission;
-use herald_gossip::membership::Membership;
+use herald_presence::Presence;
 use herald_raft::Raft;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::Reader;
 
+use super::seeds;
 use crate::dns_setup::ActiveDnsSettings;
-use crate::leave::{ExitSignal, LeaveCoordinator};
+use crate::leave::ExitSignal;
+use crate::peers::Peers;
 use crate::readiness::Readiness;
 use crate::security::{self, enrolment};
-use crate::{Layers, StartError, access, client, pools, servers, state};
+use crate::{Layers, StartError, access, client, pools, state};
 
 /// The components on which all later stages build.
 pub(super) struct Core<'a> {
     pub(super) config: &'a Config,
     pub(super) metrics: &'a Metrics,
     pub(super) layers: &'a Layers,
-    pub(super) membership: Membership,
+    pub(super) peers: Peers,
     /// Decides which servers may be members of the WAN pool.
     pub(super) wan_rules: WanAdmission,
     /// Whether agents can join without a secret.
     pub(super) is_open: bool,
     pub(super) exit: ExitSignal,
-    pub(super) leaver: Arc<LeaveCoordinator>,
     pub(super) api: Api,
     pub(super) reader: Reader,
     /// `None` on a client agent.
@@ -61,40 +62,30 @@ impl<'a> Core<'a> {
         // The WAN pool gets a clone that shares these rules. The stage `node` adds a rule that
         // needs Raft, once Raft is running.
         let wan_rules = WanAdmission::new(config.identity.datacenter.clone());
-        let membership =
-            start_pools(config, wan_rules.clone(), import_tag, metrics, &layers.back).await?;
+        let peers =
+            start_peers(config, wan_rules.clone(), import_tag, metrics, &layers.back).await?;
 
         let exit = ExitSignal::default();
-        enrolment::start(config, &membership, &exit, &layers.middle);
+        if let Peers::Servers(presence) = &peers {
+            seeds::start(config, presence, &exit, &layers.middle);
+        }
+        enrolment::start(config, &peers, &exit, &layers.middle);
         let is_open = security::report_open(config);
-        access::warn_about_mismatch(config, &membership.lan, &layers.middle);
+        access::warn_about_mismatch(config, &peers, &layers.middle);
 
-        let opened = Box::pin(state::open(config, server, &membership, metrics, layers)).await?;
-        let leaver = LeaveCoordinator::new(
-            membership.clone(),
-            servers::raft_membership(config, opened.raft.as_ref()),
-            exit.clone(),
-            layers.back.clone(),
-        );
+        let opened = Box::pin(state::open(config, server, &peers, metrics, layers)).await?;
         // Start the API's background tasks, which handle network coordinates and sessions.
-        methods::start(
-            &opened.api,
-            &config.identity.node,
-            &membership.lan,
-            metrics,
-            &layers.middle,
-        );
-        client::wait_for_rejoin(&membership.lan, &opened.api).await;
+        methods::start(&opened.api, &config.identity.node, peers.lan(), metrics, &layers.middle);
+        client::wait_for_rejoin(&peers, &opened.api).await;
 
         let core = Self {
             config,
             metrics,
             layers,
-            membership,
+            peers,
             wan_rules,
             is_open,
             exit,
-            leaver,
             api: opened.api,
             reader: opened.reader,
             raft: opened.raft,
@@ -108,23 +99,26 @@ impl<'a> Core<'a> {
     }
 }
 
-/// Starts the gossip pools, and then loads the files that a closed cluster has issued.
-async fn start_pools(
+/// Starts the gossip pools, if any, and then loads the files that a closed cluster has issued.
+async fn start_peers(
     config: &Config,
     wan_rules: WanAdmission,
     import_tag: Option<String>,
     metrics: &Metrics,
     tasks: &Tasks,
-) -> Result<Membership, StartError> {
+) -> Result<Peers, StartError> {
     let config = config.clone();
     let metrics = metrics.clone();
     let tasks = tasks.clone();
     let start = move || {
-        let membership = pools::start(&config, wan_rules, import_tag, &metrics, &tasks)?;
+        let peers = match Presence::new(&config.local.node, &config.identity.datacenter) {
+            Some(presence) => Peers::Servers(Arc::new(presence)),
+            None => Peers::Gossip(pools::start(&config, wan_rules, import_tag, &metrics, &tasks)?),
+        };
         // This must follow the start of the pools, which saves the gossip key. A server reads that
         // key when it writes the join secrets here.
         enrolment::load_files(&config)?;
-        Ok(membership)
+        Ok(peers)
     };
     // This does blocking file I/O.
     spawn_blocking(start).await?

@@ -11,15 +11,17 @@ use herald_runtime::rate_limit::RequestLimiter;
 use super::core::Core;
 use crate::control::{self, AgentControl};
 use crate::dns_setup::ActiveDnsSettings;
+use crate::leave::{Departure, LeaveCoordinator};
 use crate::logging::LogHandles;
 use crate::reload::{ReloadTargets, Reloader};
-use crate::{access, certificates, networks, operations};
+use crate::{access, certificates, networks, operations, servers};
 
 /// The handles through which the agent is managed.
 pub(super) struct Management {
     /// The rate limits of HTTP and of the RPC server, which a reload can change.
     pub(super) request_limiter: Arc<RequestLimiter>,
     pub(super) reloader: Arc<Reloader>,
+    pub(super) leaver: Arc<LeaveCoordinator>,
     /// Answers the HTTP requests about the agent itself.
     pub(super) control: Arc<dyn Control>,
 }
@@ -33,7 +35,7 @@ pub(super) fn start(
     log: LogHandles,
 ) -> Management {
     let config = core.config;
-    let lan = &core.membership.lan;
+    let lan = core.peers.lan();
     let tasks = &core.layers.middle;
     let request_limiter = Arc::new(RequestLimiter::new(config.request_limits, core.metrics));
     let components = operations::Components {
@@ -56,6 +58,16 @@ pub(super) fn start(
         tasks: core.layers.front.clone(),
     };
     let reloader = Arc::new(Reloader::new(config, reload_targets));
+    let departure = match core.peers.gossip() {
+        Some(membership) => Departure::Gossip(membership.clone()),
+        None => Departure::Catalog { api: core.api.clone(), local: local.clone() },
+    };
+    let leaver = LeaveCoordinator::new(
+        departure,
+        servers::raft_membership(config, core.raft.as_ref()),
+        core.exit.clone(),
+        core.layers.back.clone(),
+    );
 
     let control = Arc::new(AgentControl {
         description: control::describe(config),
@@ -68,8 +80,8 @@ pub(super) fn start(
         monitor: log.monitor,
         doctor: operations.doctor,
         activity: operations.activity,
-        membership: core.membership.clone(),
-        leaver: Arc::clone(&core.leaver),
+        peers: core.peers.clone(),
+        leaver: Arc::clone(&leaver),
         reloader: Arc::clone(&reloader),
     });
 
@@ -79,5 +91,5 @@ pub(super) fn start(
         access::restrict_dns(&core.api, &reloader, &core.freshness, core.restored_names_ttl, tasks);
     }
     certificates::start(config, lan, core.metrics, tasks);
-    Management { request_limiter, reloader, control }
+    Management { request_limiter, reloader, leaver, control }
 }

@@ -8,6 +8,9 @@ mod core;
 mod front;
 mod management;
 mod node;
+mod seeds;
+
+use std::sync::Arc;
 
 use herald_config::Config;
 use herald_local::{self as local, events};
@@ -20,7 +23,7 @@ use herald_runtime::task::spawn_blocking;
 use self::core::Core;
 use super::logging::LogHandles;
 use super::pid_file::PidFile;
-use super::security::enrolment;
+use super::security::{agent_ca, enrolment};
 use super::{Agent, Layers, REVISION, StartError, VERSION, access, descriptors, join, takeover};
 
 impl Agent {
@@ -87,20 +90,22 @@ async fn start_components(
     }
     if let Some(offer) = offer
         && let Some(raft) = core.raft.clone()
+        && let Some(membership) = core.peers.gossip()
     {
         let server = takeover::Server { api: core.api.clone(), reader: core.reader.clone(), raft };
-        takeover::start(offer, server, core.membership.clone(), &layers.middle);
+        takeover::start(offer, server, membership.clone(), &layers.middle);
     }
     let local = node::start(&core, registrations).await?;
     let management = management::start(&core, &local, dns_settings, listener.as_ref(), log);
 
-    let events =
-        events::start(core.membership.lan.subscribe_events(), local.clone(), &layers.middle);
-    let handlers = front::rpc_handlers(&core, &management.request_limiter);
+    let events = events::start(core.peers.subscribe_events(), local.clone(), &layers.middle);
+    let port = front::prepare_rpc(&core, listener, &management.request_limiter);
+    let presence = port.as_ref().map(|port| Arc::clone(&port.presence));
+    agent_ca::start_requesting(&config, &core.api, &layers.middle);
     let restarts = local::RestartReporter::start(&config.local, core.api.clone(), &layers.middle);
     // HTTP starts late, so that no request finds a component missing.
     let http = front::start_http(&core, &management, &local, &events).await?;
-    let rpc_drain = listener.map(|listener| front::serve_rpc(&core, listener, handlers));
+    let rpc_drain = port.map(|port| front::serve_rpc(&core, port));
 
     // Report readiness before joining, so that booting does not wait for other machines.
     activation::notify::ready();
@@ -118,8 +123,9 @@ async fn start_components(
         rpc: server_address,
         rpc_drain,
         local,
-        membership: core.membership,
-        leaver: core.leaver,
+        peers: core.peers,
+        presence,
+        leaver: management.leaver,
         exit: core.exit,
         restarts,
         reloader: management.reloader,
@@ -181,9 +187,12 @@ async fn open_directory(mut config: Config) -> Result<OpenedDirectory, StartErro
 async fn join_cluster(core: &Core<'_>) -> Result<(), StartError> {
     let config = core.config;
     let tasks = &core.layers.middle;
+    let Some(membership) = core.peers.gossip() else {
+        return seeds::require_start_join(config).await;
+    };
     // The background joins start first, so that they do not wait for a slow `start_join`.
-    join::spawn_retry_join(config, &core.membership, core.raft.as_ref(), &core.exit, tasks);
-    join::spawn_flood_join(config.identity.datacenter.clone(), &core.membership, tasks);
-    join::start_join(config, &core.membership).await?;
+    join::spawn_retry_join(config, membership, core.raft.as_ref(), &core.exit, tasks);
+    join::spawn_flood_join(config.identity.datacenter.clone(), membership, tasks);
+    join::start_join(config, membership).await?;
     Ok(())
 }

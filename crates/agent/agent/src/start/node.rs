@@ -1,10 +1,10 @@
 //! The second stage: starts this node's services and checks, and then lets DNS answer.
 
 use herald_local::{self as local, Local, NodeCount};
-use herald_types::MemberStatus;
 
 use super::callers::ApiLeader;
 use super::core::Core;
+use crate::peers::Peers;
 use crate::{StartError, client, datacenters, elections, servers};
 
 /// Starts the DNS tap, which observes queries. Then starts the services and checks that are
@@ -14,14 +14,15 @@ pub(super) async fn start(
     registrations: local::Storage,
 ) -> Result<Local, StartError> {
     let config = core.config;
-    let lan = &core.membership.lan;
     let tasks = &core.layers.middle;
     // This precedes the local services, so that the first answers for them are logged and counted.
     start_tap(core)?;
     let local = start_local(core, registrations).await?;
-    if let Some(raft) = &core.raft {
-        datacenters::reject_name_conflicts(&core.wan_rules, lan, raft);
-        servers::announce_stop(&core.membership, raft, tasks);
+    if let Some(raft) = &core.raft
+        && let Some(membership) = core.peers.gossip()
+    {
+        datacenters::reject_name_conflicts(&core.wan_rules, &membership.lan, raft);
+        servers::announce_stop(membership, raft, tasks);
         // This marks the replicated state as loaded, which lets DNS answer. It must follow the
         // start of the local services, or DNS would answer that they do not exist.
         servers::track_freshness(config.raft.id, raft, &core.reader, &core.freshness, tasks);
@@ -47,15 +48,12 @@ fn start_tap(core: &Core<'_>) -> Result<(), StartError> {
 /// Starts the local services and checks, including those defined in files.
 async fn start_local(core: &Core<'_>, registrations: local::Storage) -> Result<Local, StartError> {
     let config = core.config;
-    let lan = &core.membership.lan;
     let tasks = &core.layers.middle;
 
-    let pool = lan.clone();
+    let peers = core.peers.clone();
     let mut local_config = config.local.clone();
     // The anti-entropy interval scales with the size of the cluster.
-    local_config.sync.nodes = NodeCount::new(move || {
-        pool.members().iter().filter(|member| member.status == MemberStatus::Alive).count()
-    });
+    local_config.sync.nodes = NodeCount::new(move || peers.count());
     let api = core.api.clone();
     let local = local::start_with_storage(registrations, local_config, api, core.metrics, tasks)?;
 
@@ -64,9 +62,14 @@ async fn start_local(core: &Core<'_>, registrations: local::Storage) -> Result<L
     let ip = config.identity.serf_lan.ip();
     let containers =
         herald_docker::Containers::restore(config.docker.clone(), local.clone(), ip).await;
-    elections::sync_on_election(lan, &local, tasks);
-    if !config.identity.server {
-        client::sync_on_server_change(config, lan, &local, tasks);
+    match &core.peers {
+        Peers::Gossip(membership) => {
+            elections::sync_on_election(&membership.lan, &local, tasks);
+            if !config.identity.server {
+                client::sync_on_server_change(config, &membership.lan, &local, tasks);
+            }
+        }
+        Peers::Servers(presence) => client::sync_on_request(presence, &local, tasks),
     }
 
     // Load the definitions even if there are none, because this call also completes the restore of

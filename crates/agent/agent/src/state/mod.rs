@@ -12,7 +12,6 @@ use herald_api::{Api, Capacity};
 use herald_config::{Config, raft_directory};
 use herald_dns as dns;
 use herald_dns::upstream::Cluster;
-use herald_gossip::membership::Membership;
 use herald_leader as leader;
 use herald_operator::data_dir;
 use herald_operator::recovery::Recovery;
@@ -23,6 +22,7 @@ use herald_store as store;
 use self::upstream::{ApiCluster, CachedNames, CachedReads};
 use super::client::ClientState;
 use super::dns_setup::DnsData;
+use super::peers::Peers;
 use super::readiness::Readiness;
 use super::{Layers, StartError, client, datacenters, dns_setup, elections, servers};
 
@@ -109,20 +109,21 @@ pub(super) async fn open_server(
 pub(super) async fn open(
     config: &Config,
     server: Option<ServerStorage>,
-    membership: &Membership,
+    peers: &Peers,
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<StateHandles, StartError> {
     // A client agent has no Raft log. It starts DNS only now, because DNS answers from a cache that
     // is filled from the servers in the pool.
     let Some(server) = server else {
-        return open_client(config, membership, metrics, layers).await;
+        return open_client(config, peers, metrics, layers).await;
     };
+    let membership = peers.gossip().expect("the configuration gives every server gossip");
     let lan = &membership.lan;
     let tasks = &layers.middle;
     let reader = server.reader;
 
-    let peers = servers::peers(lan);
+    let addresses = servers::peers(lan);
     let storage = match server.log {
         Log::Open(storage) => *storage,
         Log::Recovering(recovery) => {
@@ -130,7 +131,7 @@ pub(super) async fn open(
             raft::Storage::open(config.raft.clone(), &layers.back).await?
         }
     };
-    let raft = raft::start(storage, server.writer, peers, metrics, &layers.back).await?;
+    let raft = raft::start(storage, server.writer, addresses, metrics, &layers.back).await?;
     servers::watch_recoveries(membership, &raft, tasks);
     let freshness = Arc::clone(&server.freshness);
     let readiness = Readiness::start(lan.clone(), reader.clone(), raft.clone(), freshness, tasks);
@@ -182,14 +183,14 @@ pub(super) async fn open(
 /// Opens a client agent's connection to the servers, and starts DNS.
 async fn open_client(
     config: &Config,
-    membership: &Membership,
+    peers: &Peers,
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<StateHandles, StartError> {
     let freshness = Arc::new(dns::Freshness::new());
     let tasks = &layers.middle;
     let ClientState { api, reader, cache, restored_names_ttl } =
-        client::open_api(config, membership, &freshness, metrics, tasks).await;
+        client::open_api(config, peers, &freshness, metrics, tasks).await;
 
     let failovers = Failovers::start(&api, tasks);
     if restored_names_ttl.is_some() {

@@ -304,3 +304,19 @@ fn debug_output_hides_gossip_key() {
     // `48, 49, 50` is how `Debug` would print the first bytes of the key.
     assert!(!shown.contains(KEY) && !shown.contains("48, 49, 50"), "{shown}");
 }
+
+#[test]
+fn only_a_client_agent_with_a_server_to_join_can_disable_gossip() {
+    let client = read(r#"{"server": false, "gossip": false, "retry_join": ["s1"]}"#).unwrap();
+    assert!(client.local.node.lacks_gossip());
+    assert!(!read(r#"{"server": false}"#).unwrap().local.node.lacks_gossip());
+
+    for (text, reason) in [
+        (r#"{"gossip": false, "retry_join": ["s1"]}"#, "cannot be disabled on a server"),
+        (r#"{"server": false, "gossip": false}"#, "needs the address of a server"),
+        (r#"{"node_meta": {"herald-no-gossip": "1"}}"#, "is reserved"),
+    ] {
+        let error = load_error(text);
+        assert!(error.contains(reason), "{error}");
+    }
+}

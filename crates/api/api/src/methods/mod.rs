@@ -115,8 +115,8 @@ const METHODS: &[MethodEntry] = &[
 ];
 
 /// Starts the background tasks for coordinates, sessions, ACLs and autopilot. `node` is this
-/// agent's node name.
-pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
+/// agent's node name, and `lan` its pool, unless it runs without gossip.
+pub fn start(api: &Api, node: &NodeName, lan: Option<&Pool>, metrics: &Metrics, tasks: &Tasks) {
     coordinate::start(api, node, lan, metrics, tasks);
     session::start(api, metrics, tasks);
     operator::start(api, metrics, tasks);

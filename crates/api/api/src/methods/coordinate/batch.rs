@@ -34,8 +34,21 @@ const WRITE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Starts reporting this agent's LAN coordinate. On a server, also starts writing the coordinates
 /// that agents report.
-pub(crate) fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
+pub(crate) fn start(
+    api: &Api,
+    node: &NodeName,
+    lan: Option<&Pool>,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) {
     api.start_coordinate_writer(WRITE_PERIOD, metrics, tasks);
+    let Some(lan) = lan else {
+        tracing::info!(
+            "without gossip, this node has no network coordinate: `herald rtt` fails for it, and \
+             near=_agent does not sort by distance"
+        );
+        return;
+    };
 
     let api = api.clone();
     let node = node.clone();
