@@ -5,6 +5,7 @@ mod datacenters;
 mod guards;
 mod hidden;
 mod logins;
+mod no_gossip;
 mod objects;
 mod partitions;
 mod ports;

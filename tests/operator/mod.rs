@@ -5,6 +5,7 @@ mod autopilot;
 mod doctor;
 mod faults;
 mod ghosts;
+mod no_gossip;
 mod snapshots;
 mod storage;
 

@@ -51,6 +51,9 @@ pub(crate) const SLOW_SUSPICION: &str = "-hcl=gossip_lan { suspicion_mult = 100 
 /// which leaves the outcome of the writes in flight unknown.
 pub(crate) const SLOW_ELECTIONS: &str = "-hcl=performance { raft_multiplier = 10 }";
 
+/// The flag of a client agent without gossip.
+pub(crate) const NO_GOSSIP: &str = "-hcl=gossip = false";
+
 /// An agent process, running or not. It is usually a server, but this type is also used for client
 /// agents.
 pub(crate) struct Server {

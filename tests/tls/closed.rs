@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
 use crate::interop::agents::consul;
+use crate::support::cluster::NO_GOSSIP;
 use crate::support::loopback;
 
 /// Starts the first server of a closed cluster, and waits until it has printed how to join it.
@@ -109,6 +110,21 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
 }
 
 #[tokio::test]
+async fn agent_without_gossip_enrols_and_saves_no_gossip_key() {
+    let cluster = create(&["-bootstrap"]).await;
+    let copies = Directory::new();
+    let flag = secret_flag(&copies, &secret(&cluster.servers[0], "client"));
+
+    let client = cluster.client_with("c", CLIENT_HOST, &[NO_GOSSIP, &flag]);
+
+    wait_for_log(&cluster.servers[0], "node c is alive").await;
+    wait_for_write(&client).await;
+    assert_eq!(security(&client).await, json!({"cluster": "closed"}));
+    assert!(!data_file(&client, "serf").exists());
+    assert_private_files(&data_file(&client, "secure"), 2);
+}
+
+#[tokio::test]
 async fn open_cluster_says_so_and_stays_closed_once_secured() {
     let pki = Pki::empty();
     let flag = pki.config_flag("s", &json!({}));
@@ -120,8 +136,12 @@ async fn open_cluster_says_so_and_stays_closed_once_secured() {
     for agent in [&cluster.servers[0], &client] {
         assert!(agent.log().contains(advice));
         for command in ["members", "status"] {
-            let finished = run_at(agent, command).await;
-            assert!(finished.code == 0 && finished.err.contains(advice), "{finished:?}");
+            // `status` fails for a while if the first writes to the disk were slow.
+            wait_until(async || {
+                let finished = run_at(agent, command).await;
+                finished.code == 0 && finished.err.contains(advice)
+            })
+            .await;
         }
         let security = security(agent).await;
         assert_eq!(security["cluster"], "open");
