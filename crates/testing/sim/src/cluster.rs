@@ -1,5 +1,6 @@
 //! The agents of a run, and the settings that its seed has chosen for them and for the programs.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
@@ -25,6 +26,10 @@ pub struct Cluster {
     pub(crate) has_acls: bool,
     /// Whether agents need a join secret, and use TLS and encrypted gossip.
     pub(crate) is_closed: bool,
+    /// The client agents that have `gossip = false`.
+    pub(crate) without_gossip: BTreeSet<usize>,
+    /// One of those, to whose packets no filter applies. It reaches both sides of a partition.
+    pub(crate) unfiltered_agent: Option<usize>,
     /// The `performance.raft_multiplier` of each server in the primary datacenter.
     pub(crate) raft_multipliers: Vec<u8>,
     pub(crate) snapshot_threshold: u64,
@@ -51,6 +56,8 @@ impl Cluster {
             has_secondary: random.random_bool(0.15),
             has_acls: random.random_bool(0.5),
             is_closed: random.random_bool(0.25),
+            without_gossip: BTreeSet::new(),
+            unfiltered_agent: None,
             raft_multipliers: (0..servers).map(|_| pick(random, &[1, 5, 5, 10])).collect(),
             // Mostly small, so that snapshots are taken and sent all the time.
             snapshot_threshold: pick(random, &[16, 64, 256, 65_536]),
@@ -61,6 +68,26 @@ impl Cluster {
             tick_ms: pick(random, &[1, 2, 4, 4, 5]),
             jitter_ms: pick(random, &[0, 1, 5]),
         }
+    }
+
+    /// Turns gossip off for none, some or all of the client agents.
+    pub(crate) fn draw_without_gossip(&mut self, random: &mut StdRng) {
+        let probability = pick(random, &[0.0, 0.5, 0.5, 1.0]);
+        for agent in 0..self.agents() {
+            if !self.is_server(agent) && random.random_bool(probability) {
+                self.without_gossip.insert(agent);
+            }
+        }
+        // Most runs have a fault of the network, which would leave no agent undisturbed.
+        if random.random_bool(0.5) {
+            let first = self.primary_without_gossip().next();
+            self.unfiltered_agent = first;
+        }
+    }
+
+    /// Returns the agents without gossip in the primary datacenter.
+    pub(crate) fn primary_without_gossip(&self) -> impl Iterator<Item = usize> {
+        self.without_gossip.range(..self.primary_agents()).copied()
     }
 
     /// Returns the number of agents in all datacenters.
@@ -108,6 +135,12 @@ impl Cluster {
 impl fmt::Display for Cluster {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} servers, {} client agents", self.servers, self.clients)?;
+        for agent in &self.without_gossip {
+            write!(formatter, ", {} without gossip", self.name(*agent))?;
+            if self.unfiltered_agent == Some(*agent) {
+                write!(formatter, " and with reliable links")?;
+            }
+        }
         if self.has_secondary {
             write!(formatter, ", a second datacenter")?;
         }

@@ -11,6 +11,7 @@ use herald_store::State;
 use herald_types::Index;
 
 use crate::agent::{AgentHost, Server};
+use crate::checks::liveness::Undisturbed;
 use crate::checks::replicas::Replicas;
 use crate::checks::residents::{Presence, RESIDENT, RESIDENTS_KEY, Residents};
 use crate::checks::resources;
@@ -35,6 +36,7 @@ pub(crate) struct Datacenter {
     /// What a new agent of a closed cluster joins with.
     pub(crate) secrets: Option<JoinSecrets>,
     pub(crate) residents: Residents,
+    pub(crate) undisturbed: Undisturbed,
     /// The index of each server's state when it was last checked.
     checked: Vec<Index>,
     term: u64,
@@ -63,6 +65,7 @@ impl Datacenter {
             network,
             leader: None,
             residents: Residents::default(),
+            undisturbed: Undisturbed::new(&world.cluster),
             checked: vec![Index::ZERO; world.cluster.servers],
             term: 0,
             elections: 0,
@@ -120,6 +123,17 @@ impl Datacenter {
             && !hosts.iter().any(AgentHost::is_stopping)
     }
 
+    /// Returns the highest term that has had a leader.
+    pub(crate) fn term(&self) -> u64 {
+        self.term
+    }
+
+    /// Returns whether the leader has a critical `serfHealth` for `agent`.
+    pub(crate) fn is_failed_at_leader(&self, agent: usize) -> bool {
+        let server = self.leader.and_then(|leader| self.hosts[leader].server());
+        server.is_some_and(|server| has_failed(&server.state.state(), &self.hosts[agent].name))
+    }
+
     /// Begins or ends a recovery, which replaces the log. Terms and indexes may then go back.
     pub(crate) fn set_recovering(&mut self, is_recovering: bool) {
         self.term = 0;
@@ -162,6 +176,9 @@ impl Datacenter {
             self.checked[number] = state.applied();
             let checked = self.check_residents(&state);
             self.world.check(checked);
+            self.world.check(
+                self.undisturbed.check(&self.world.cluster, |name| has_failed(&state, name)),
+            );
             if !self.world.state().is_recovering {
                 let checked = self.check_state(number, &state, takes_digests);
                 self.world.check(checked);
@@ -230,6 +247,14 @@ impl Datacenter {
         }
         Ok(())
     }
+}
+
+/// Returns whether the `serfHealth` of the node `name` is critical.
+fn has_failed(state: &State, name: &str) -> bool {
+    let Some(entry) = state.catalog.node(&name.parse().expect("the name is valid")) else {
+        return false;
+    };
+    entry.has_failed()
 }
 
 /// Returns whether a server has a complete log, by which exactly `voters` vote.

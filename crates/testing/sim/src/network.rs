@@ -57,8 +57,8 @@ pub(crate) struct Network {
     random: SmallRng,
     /// See [`Cluster::jitter_ms`].
     jitter_ms: u64,
-    /// The machine that runs the programs. No filter applies to its packets.
-    programs: IpAddr,
+    /// The machines to whose packets no filter applies: that of the programs, and at most one agent's.
+    unfiltered: Vec<IpAddr>,
     /// The active filters, by the number of their fault.
     filters: BTreeMap<usize, Filter>,
     /// The machines that neither send nor receive.
@@ -92,11 +92,15 @@ impl Network {
             .retx_max(u32::MAX);
         let mut net = Net::with_config(config);
         let ids = agents.iter().chain([&programs]).map(|ip| (*ip, net.add_host(*ip))).collect();
+        let mut unfiltered = vec![programs];
+        if let Some(agent) = cluster.unfiltered_agent {
+            unfiltered.push(agents[agent]);
+        }
         let network = Self {
             kernels: net.enter(),
             random: SmallRng::seed_from_u64(seed),
             jitter_ms: cluster.jitter_ms,
-            programs,
+            unfiltered,
             filters: BTreeMap::new(),
             offline: BTreeSet::new(),
             in_flight: BTreeMap::new(),
@@ -204,7 +208,7 @@ impl Network {
 
         let mut delay_ms = self.random.random_range(0..=self.jitter_ms);
         let link = Link { from: packet.src, to: packet.dst };
-        if packet.src != self.programs && packet.dst != self.programs {
+        if !self.unfiltered.contains(&packet.src) && !self.unfiltered.contains(&packet.dst) {
             let opens_connection = flags.is_some_and(|flags| flags.syn && !flags.ack);
             for filter in self.filters.values() {
                 match filter {

@@ -17,6 +17,13 @@ pub(crate) const FAULT_PHASE: Duration = Duration::from_secs(45);
 pub(crate) const FOREVER: Duration = Duration::from_secs(24 * 3_600);
 /// No clock runs faster than true time by more than this.
 pub(crate) const MAX_DRIFT_PERCENT: u32 = 10;
+/// The seeds of `seeds.txt` that found their faults when all agents had gossip, and so keep it.
+const GOSSIP_ONLY_SEEDS: &[u64] = &[
+    2, 73, 81, 118, 128, 172, 196, 200, 285, 302, 2_000, 10_032, 10_159, 14_058, 14_180, 14_237,
+    20_251, 30_077, 40_285, 40_526, 50_457,
+];
+/// Derives the random numbers that choose the agents without gossip, so that no other choice shifts.
+const GOSSIP_SALT: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Everything about a run that is known before it starts.
 #[derive(Clone, Debug)]
@@ -177,7 +184,10 @@ impl Plan {
     /// Draws the plan of `seed`.
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
-        let cluster = Cluster::draw(&mut random);
+        let mut cluster = Cluster::draw(&mut random);
+        if !GOSSIP_ONLY_SEEDS.contains(&seed) {
+            cluster.draw_without_gossip(&mut StdRng::seed_from_u64(seed ^ GOSSIP_SALT));
+        }
         let faults = draw_faults(&cluster, &mut random);
         Self { cluster, faults }
     }
@@ -296,6 +306,17 @@ mod tests {
         for kind in FaultKind::VARIANTS {
             let mut faults = plans.iter().flat_map(|plan| &plan.faults);
             assert!(faults.any(|fault| fault.kind == *kind), "{kind}");
+        }
+    }
+
+    #[test]
+    fn about_half_of_the_seeds_have_client_agents_without_gossip() {
+        let mut clusters: Vec<_> = (0..200).map(|seed| Plan::new(seed).cluster).collect();
+        clusters.retain(|cluster| !cluster.without_gossip.is_empty());
+        assert!((70..130).contains(&clusters.len()), "{}", clusters.len());
+        assert!(clusters.iter().any(|cluster| cluster.without_gossip.len() < cluster.clients));
+        for cluster in &clusters {
+            assert!(!cluster.without_gossip.iter().any(|agent| cluster.is_server(*agent)));
         }
     }
 

@@ -45,6 +45,9 @@ pub enum Property {
     /// Holds always.
     #[display("a node in the catalog keeps the services that its agent has")]
     CatalogKeepsServices,
+    /// Holds always.
+    #[display("an undisturbed agent without gossip is not declared failed")]
+    UndisturbedAgentsStayAlive,
     /// Holds once the faults of the bootstrap have ended.
     #[display("a new cluster forms")]
     ClusterForms,
@@ -81,6 +84,9 @@ pub enum Property {
     /// Holds once the programs have ended.
     #[display("no task, connection or queue entry is left over")]
     NothingIsLeftOver,
+    /// Holds once the programs have ended.
+    #[display("a dead agent without gossip is declared failed")]
+    DeadAgentsFail,
 }
 
 /// A property that did not hold.

@@ -57,6 +57,9 @@ pub(crate) fn settings(cluster: &Cluster, agent: usize, secrets: Option<&JoinSec
         // This makes the leader publish the zone, with its serial.
         settings["dns_config"] = json!({"transfer": {"allow": [format!("{PROGRAMS_IP}/32")]}});
     }
+    if cluster.without_gossip.contains(&agent) {
+        settings["gossip"] = json!(false);
+    }
     if let Some(multiplier) = cluster.raft_multipliers.get(agent) {
         settings["performance"] = json!({"raft_multiplier": multiplier});
     }
@@ -77,8 +80,6 @@ pub(crate) fn settings(cluster: &Cluster, agent: usize, secrets: Option<&JoinSec
         settings["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
     }
     if cluster.is_closed {
-        // The default is P-384, whose arithmetic would take a large part of the run.
-        settings["tls"] = json!({"internal_rpc": {"tls_ecdh_curves": "X25519"}});
         match secrets {
             Some(secrets) if is_server => settings["join_secret"] = json!(secrets.server),
             Some(secrets) => settings["join_secret"] = json!(secrets.client),

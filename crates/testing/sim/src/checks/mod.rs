@@ -1,6 +1,7 @@
 //! The checks of the properties. They do no I/O: the programs and the
 //! datacenter tell them what has been observed, and they fail at the first contradiction.
 
+pub(crate) mod liveness;
 pub(crate) mod locks;
 pub(crate) mod register;
 pub(crate) mod replicas;

@@ -113,6 +113,7 @@ impl Faults {
         }
         self.world.count(&format!("fault {kind}"));
         self.world.record_fault(number);
+        datacenter.undisturbed.record_fault(&self.world.cluster, kind, agents[0]);
 
         let now = self.world.now();
         self.world.state().busy_until = now + BUSY_TIME;

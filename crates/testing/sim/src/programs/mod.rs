@@ -7,6 +7,7 @@ mod client;
 mod followers;
 mod health;
 mod keys;
+mod liveness;
 mod locks;
 mod names;
 pub(crate) mod operator;
@@ -90,7 +91,8 @@ async fn run_phases(world: &World, shell: &Shell) -> Result<(), Violation> {
 
     world.note("the programs end");
     programs.tasks.stopping().cancel();
-    world.eventually(IDLE_LIMIT, || check_idle(world, shell)).await
+    world.eventually(IDLE_LIMIT, || check_idle(world, shell)).await?;
+    liveness::check_death_is_detected(world, shell).await
 }
 
 async fn wait_for_faults(world: &World) {

@@ -119,7 +119,8 @@ impl Operator {
     }
 
     /// Installs a key with POST, or uses it with PUT, and checks that this has reached every agent.
-    /// The request itself succeeds without the agents that are failed.
+    /// The request itself succeeds without the agents that are failed. Agents without gossip have no
+    /// keyring.
     async fn change_keyring(&self, method: Method, key: &str) -> Result<(), StepError> {
         self.call(method.clone(), KEYRING_PATH, json!({"Key": key}).to_string().into()).await?;
 
@@ -131,7 +132,7 @@ impl Operator {
         }
         let cluster = &self.world.cluster;
         let wan_members = (0..cluster.agents()).filter(|agent| cluster.is_server(*agent)).count();
-        if members != cluster.agents() + wan_members {
+        if members != cluster.agents() - cluster.without_gossip.len() + wan_members {
             return Err(StepError::Keyring(pools));
         }
         Ok(())
