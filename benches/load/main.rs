@@ -102,8 +102,12 @@ enum Command {
     Idle(cluster::idle::Options),
     /// Bytes, CPU and memory for the names that client agents keep current
     Fanout(cluster::fanout::Options),
+    /// Server cost, latency and recovery with 10,000 client agents without gossip
+    Fleet(cluster::fleet::Options),
     /// Time until many client agents that start at once have joined
     Storm(cluster::storm::Options),
+    /// A server and a client agent in a pool of 10,000 scripted gossip members
+    Members(cluster::members::Options),
     /// Restart of a server with a large catalog after SIGKILL
     Restart(cluster::restart::Options),
     /// The key/value store: writes, reads, lists, transactions, blocking queries and memory
@@ -115,6 +119,9 @@ enum Command {
     /// Run only the DNS engine; measurements start this as a child process
     #[command(hide = true)]
     Serve(dns::engine::Options),
+    /// Run many client agents; `fleet` starts this as a child process
+    #[command(hide = true)]
+    FleetWorker(cluster::fleet::worker::Options),
 }
 
 impl Command {
@@ -138,6 +145,7 @@ fn main() -> Result<()> {
             Ok(())
         }
         Some(Command::Serve(options)) => dns::engine::serve(&options),
+        Some(Command::FleetWorker(options)) => block_on(cluster::fleet::worker::run(&options)),
         Some(command) => {
             if command.needs_network_namespace() {
                 cluster::deaths::enter_network_namespace(cli.in_namespace)?;
@@ -153,7 +161,7 @@ fn main() -> Result<()> {
 fn list_measurements() {
     for subcommand in Cli::command().get_subcommands() {
         let name = subcommand.get_name();
-        if !matches!(name, "list" | "serve") {
+        if !matches!(name, "list" | "serve" | "fleet-worker") {
             println!("{name}");
         }
     }
@@ -196,11 +204,15 @@ async fn measure(bench: &Bench, command: Command) -> Result<()> {
         Command::Deaths(options) => cluster::deaths::run(bench, &options).await,
         Command::Idle(options) => cluster::idle::run(bench, &options).await,
         Command::Fanout(options) => cluster::fanout::run(bench, &options).await,
+        Command::Fleet(options) => cluster::fleet::run(bench, &options).await,
         Command::Storm(options) => cluster::storm::run(bench, &options).await,
+        Command::Members(options) => cluster::members::run(bench, &options).await,
         Command::Restart(options) => cluster::restart::run(bench, &options).await,
         Command::Keys(options) => cluster::keys::run(bench, &options).await,
         Command::Tokens(options) => cluster::tokens::run(bench, &options).await,
-        Command::List | Command::Serve(_) => unreachable!("`main` runs these itself"),
+        Command::List | Command::Serve(_) | Command::FleetWorker(_) => {
+            unreachable!("`main` runs these itself")
+        }
     }
 }
 

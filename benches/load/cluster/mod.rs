@@ -4,9 +4,11 @@
 pub(crate) mod deaths;
 mod detection;
 pub(crate) mod fanout;
+pub(crate) mod fleet;
 pub(crate) mod idle;
 pub(crate) mod keys;
 pub(crate) mod kills;
+pub(crate) mod members;
 pub(crate) mod registrations;
 pub(crate) mod restart;
 pub(crate) mod speed;
