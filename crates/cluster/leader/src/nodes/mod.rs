@@ -241,7 +241,7 @@ impl<M: MemberSource> Reconciler<M> {
     async fn verified_members(&mut self) -> Arc<[Member]> {
         let mut members = self.members_with_grace();
         let to_ping = self.verifier.unconfirmed(&members, &self.reader.catalog());
-        let has_pinged = self.verifier.ping(&self.members, &to_ping).await;
+        let has_pinged = self.verifier.ping(&self.members, members.len(), &to_ping).await;
         if has_pinged {
             // The pings took up to a second, so read the members again.
             members = self.members_with_grace();

@@ -77,9 +77,14 @@ impl Verifier {
     }
 
     /// Pings the `members` that are due, least recently pinged first. Returns whether any was due.
-    pub(super) async fn ping(&mut self, pool: &impl MemberSource, members: &[&Member]) -> bool {
+    pub(super) async fn ping(
+        &mut self,
+        pool: &impl MemberSource,
+        pool_size: usize,
+        members: &[&Member],
+    ) -> bool {
         let now = clock::now();
-        let max_pings = MAX_PINGS.max(pool.members().len() / MEMBERS_PER_PING);
+        let max_pings = MAX_PINGS.max(pool_size / MEMBERS_PER_PING);
         let due: Vec<_> = members
             .iter()
             .copied()
