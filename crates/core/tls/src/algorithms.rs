@@ -28,7 +28,7 @@ impl CipherSuites {
 
 impl Curves {
     /// Removes the key exchanges that are not allowed from `provider`, and orders the rest by
-    /// preference.
+    /// preference. Only a client follows that order.
     pub(super) fn restrict(&self, provider: &mut CryptoProvider) {
         let rank = |name: NamedGroup| self.0.iter().position(|curve| *curve == name);
         provider.kx_groups.retain(|group| rank(group.name()).is_some());
@@ -50,7 +50,8 @@ impl FromField for Curves {
     fn from_field(field: &mut Field<'_>) -> Option<Self> {
         let curves = read_names(field, find_curve)?;
         if curves.is_empty() {
-            return field.reject("needs at least one of X25519, P-256, P-384 and P-521");
+            return field
+                .reject("needs at least one of X25519MLKEM768, X25519, P-256, P-384 and P-521");
         }
         Some(Self(curves))
     }
@@ -96,6 +97,7 @@ fn find_suite(name: &str) -> Option<CipherSuite> {
 
 fn find_curve(name: &str) -> Option<NamedGroup> {
     match name {
+        "X25519MLKEM768" => Some(NamedGroup::X25519MLKEM768),
         "X25519" => Some(NamedGroup::X25519),
         "P-256" | "P256" => Some(NamedGroup::secp256r1),
         "P-384" | "P384" => Some(NamedGroup::secp384r1),

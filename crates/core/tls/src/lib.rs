@@ -20,6 +20,7 @@ mod endpoint;
 mod error;
 mod expiry;
 mod flaw;
+mod hybrid;
 mod leaf;
 mod provider;
 mod rejection;

@@ -1,13 +1,15 @@
-//! The cryptography behind TLS (that of ring, and the additions in `ecdsa`), and its clock.
+//! The cryptography behind TLS (that of ring, and the additions in `ecdsa` and `hybrid`), and its
+//! clock.
 
 use std::sync::{Arc, LazyLock};
 
+use rustls::SignatureScheme;
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::crypto::{CryptoProvider, KeyProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{PrivateKeyDer, SignatureVerificationAlgorithm, UnixTime};
 use rustls::sign::SigningKey;
 use rustls::time_provider::TimeProvider;
-use rustls::{NamedGroup, SignatureScheme};
 use webpki::ring::{ECDSA_P256_SHA256, ECDSA_P256_SHA384, ECDSA_P384_SHA256, ECDSA_P384_SHA384};
 
 use herald_runtime::clock;
@@ -15,6 +17,7 @@ use herald_runtime::clock;
 use super::ecdsa::{
     P256_SHA512, P384_SHA512, P521_SHA256, P521_SHA384, P521_SHA512, P521Group, P521Key,
 };
+use super::hybrid::HybridGroup;
 
 /// Gives rustls the agent's wall clock, by which it checks the dates of certificates.
 #[derive(Debug)]
@@ -58,10 +61,8 @@ static SCHEMES: LazyLock<Vec<Scheme>> = LazyLock::new(|| {
 /// Returns the cipher suites, key exchanges and signature algorithms of all TLS connections.
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     let mut provider = ring_provider();
-    // rustls prefers P-384, which takes most of a handshake's time. Thousands of agents connect at
-    // once when a server dies.
-    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
-    provider.kx_groups.push(&P521Group);
+    // A client computes a key share for each of the first two, so both must be fast.
+    provider.kx_groups = vec![&HybridGroup, X25519, SECP384R1, SECP256R1, &P521Group];
     provider.signature_verification_algorithms = signature_algorithms();
     provider.key_provider = &KeyLoader;
     Arc::new(provider)
@@ -82,7 +83,7 @@ pub(super) fn signature_algorithms() -> WebPkiSupportedAlgorithms {
 
 #[expect(
     deprecated,
-    reason = "ring has no post-quantum key exchange, but aws-lc-rs would add a large build in C"
+    reason = "`hybrid` adds the key exchange that ring lacks; aws-lc-rs is a large build in C"
 )]
 fn ring_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()

@@ -86,8 +86,8 @@ keys! {
         /// Cipher suites for TLS 1.2, separated by commas. Those that [herald
         /// lacks](tls.md#cipher-suites-and-curves) are left out with a warning. Default: all.
         cipher_suites: PerProtocol<Option<CipherSuites>> => setting("tls_cipher_suites"),
-        /// Curves for the key exchange, preferred first and separated by commas: `X25519`, `P-256`,
-        /// `P-384` or `P-521`. Others are left out with a warning. Default: all, with `X25519` first.
+        /// Allowed curves for the key exchange, separated by commas: `X25519MLKEM768`, `X25519`,
+        /// `P-256`, `P-384` or `P-521`. Others are left out with a warning. Default: all.
         curves: PerProtocol<Option<Curves>> => setting("tls_ecdh_curves"),
         /// Requires TLS and a client certificate on the server port, and a client certificate for
         /// HTTPS. The names with a suffix apply to only one of the two. DNS over TLS requires a

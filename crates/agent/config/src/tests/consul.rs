@@ -104,10 +104,7 @@ fn tls_algorithms_that_herald_lacks_are_named() {
                   TLS_RSA_WITH_AES_128_CBC_SHA";
     for (settings, expected) in [
         (json!({"tls_cipher_suites": suites}), "does not have TLS_RSA_WITH_AES_128_CBC_SHA"),
-        (
-            json!({"tls": {"https": {"tls_ecdh_curves": "X25519MLKEM768,P-256"}}}),
-            "does not have X25519MLKEM768",
-        ),
+        (json!({"tls": {"https": {"tls_ecdh_curves": "X448,P-256"}}}), "does not have X448"),
         (json!({"tls_min_version": "tls10"}), "peers need at least that"),
     ] {
         let warning = only_warning(&settings);

@@ -67,8 +67,8 @@ fn invalid_rpc_settings_are_rejected_with_location() {
         ),
         (r#""cert_file": 1"#, "cert_file: expected a string, found 1"),
         (
-            r#""tls": {"defaults": {"tls_ecdh_curves": "X25519MLKEM768"}}"#,
-            "tls.defaults.tls_ecdh_curves: needs at least one of X25519, P-256, P-384 and P-521",
+            r#""tls": {"defaults": {"tls_ecdh_curves": "X448"}}"#,
+            "tls.defaults.tls_ecdh_curves: needs at least one of X25519MLKEM768, X25519, P-256, P-384 and P-521",
         ),
         (
             r#""tls": {"defaults": {"tls_min_version": "SSLv3"}}"#,

@@ -634,9 +634,20 @@ async fn peers_need_a_curve_in_common() {
     assert!(at_server.is_err() && at_client.is_err());
 }
 
-#[test]
-fn fastest_curve_is_preferred() {
-    assert_eq!(TlsConfig::default().provider().kx_groups[0].name(), rustls::NamedGroup::X25519);
+#[tokio::test]
+async fn agents_agree_on_the_hybrid_group_without_another_round_trip() {
+    let authority = Authority::new("a");
+    let server = load(&authority.sign("anything"));
+    let client = load(&TlsConfig::default());
+    let (server_io, client_io) = tokio::io::duplex(PIPE_BUFFER_BYTES);
+
+    let (accepted, _connected) =
+        tokio::try_join!(server.accept(server_io), client.connect(client_io)).unwrap();
+
+    let (_, connection) = accepted.get_ref();
+    assert_eq!(connection.handshake_kind(), Some(rustls::HandshakeKind::Full));
+    let group = connection.negotiated_key_exchange_group().unwrap();
+    assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
 }
 
 #[test]
