@@ -239,6 +239,9 @@ async fn accept_loop(socket: TcpListener, server: Arc<Server>, limits: Arc<Limit
             Ok((connection, peer)) => {
                 retry.succeeded(|| tracing::info!("rpc accepts connections again"));
                 admit(connection, canonical(peer), &server, &limits);
+                // Accept a burst only as fast as its handshakes run. Otherwise they would delay the
+                // open connections, and displace each other before any had finished.
+                tokio::task::yield_now().await;
             }
             Err(error) => {
                 server.metrics.accept_failures.inc();
