@@ -65,8 +65,9 @@ impl Link {
         let MessageStream { reader, writer } = &mut self.subscribed.stream;
         let sending = async {
             loop {
-                sleep(HEARTBEAT_INTERVAL).await;
+                // The first of these tells the server that the agent has chosen this stream.
                 send(writer, &Heartbeat::default()).await?;
+                sleep(HEARTBEAT_INTERVAL).await;
             }
         };
         let receiving = async {

@@ -29,8 +29,8 @@ pub(crate) struct Roster(watch::Sender<State>);
 pub(crate) struct Entry<'a> {
     roster: &'a Roster,
     agent: AgentKey,
-    /// What the drop records; `None` if the agent is not at fault. A stream's task is cancelled when
-    /// its connection closes, so this starts as [`Loss::Closed`].
+    /// What the drop records; `None` if the agent is not at fault. It is set in advance, because a
+    /// stream's task is cancelled when its connection closes.
     pub(crate) loss: Option<Loss>,
 }
 
@@ -56,7 +56,7 @@ impl Roster {
             *state.streams.entry(agent).or_default() += 1;
             state.lost.remove(&agent);
         });
-        Entry { roster: self, agent, loss: Some(Loss::Closed) }
+        Entry { roster: self, agent, loss: None }
     }
 
     /// Records no more losses, because this server is about to close all connections itself.
@@ -130,7 +130,8 @@ mod tests {
     async fn agent_is_lost_with_its_last_stream_and_then_forgotten() {
         let roster = Roster::new();
         let first = roster.enter(7);
-        let second = roster.enter(7);
+        let mut second = roster.enter(7);
+        second.loss = Some(Loss::Closed);
 
         drop(first);
         let connected = roster.report(0).await;
@@ -161,7 +162,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stopping_server_blames_no_agent() {
         let roster = Roster::new();
-        let entry = roster.enter(7);
+        let mut entry = roster.enter(7);
+        entry.loss = Some(Loss::Closed);
 
         roster.stop();
         drop(entry);

@@ -136,13 +136,13 @@ impl Server {
 
         let _open = GaugeGuard::new(&self.metrics.streams);
         let mut entry = self.roster.enter(agent_key(agent.node.as_str(), agent.id));
-        entry.loss = tokio::select! {
+        tokio::select! {
             // Send nothing to an agent whose token has just been deleted.
             biased;
-            () = self.wait_until_unauthorized(&agent) => None,
-            loss = receive_heartbeats(&mut reader) => loss,
-            Err(_) = self.send_notices(&agent, &mut writer) => Some(Loss::Closed),
-        };
+            () = self.wait_until_unauthorized(&agent) => entry.loss = None,
+            () = receive_heartbeats(&mut reader, &mut entry.loss) => {}
+            Err(_) = self.send_notices(&agent, &mut writer) => {}
+        }
     }
 
     /// Answers a call of [`ROSTER`](crate::ROSTER).
@@ -280,17 +280,24 @@ impl Server {
     }
 }
 
-/// Returns how the agent was lost, or `None` if it has moved to another server.
-async fn receive_heartbeats(reader: &mut MessageReader<'_>) -> Option<Loss> {
+/// Receives until the stream ends, and keeps `loss` at what its end means for the agent.
+///
+/// The end means nothing before the first heartbeat: an agent tries slow servers side by side, and
+/// drops all streams but one.
+async fn receive_heartbeats(reader: &mut MessageReader<'_>, loss: &mut Option<Loss>) {
     loop {
         let Ok(received) = timeout(SILENCE_TIMEOUT, reader.receive()).await else {
-            return Some(Loss::Silent);
+            *loss = loss.and(Some(Loss::Silent));
+            return;
         };
-        match received.as_deref().map(decode::<Heartbeat>) {
-            Ok(Ok(Heartbeat { is_moving: false })) => {}
-            Ok(Ok(Heartbeat { is_moving: true })) => return None,
-            _ => return Some(Loss::Closed),
+        let Ok(Ok(heartbeat)) = received.as_deref().map(decode::<Heartbeat>) else {
+            return;
+        };
+        if heartbeat.is_moving {
+            *loss = None;
+            return;
         }
+        *loss = Some(Loss::Closed);
     }
 }
 
@@ -301,4 +308,32 @@ async fn send(writer: &mut MessageWriter<'_>, notice: Notice<'_>) -> io::Result<
 
 fn bad_request(reason: impl std::fmt::Display) -> ServiceError {
     ServiceError::BadRequest(format!("Invalid request: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns what a server records for a stream that closes after `heartbeats`.
+    async fn loss_after(heartbeats: &[Heartbeat]) -> Option<Loss> {
+        let (near, far) = tokio::io::duplex(MAX_AGENT_MESSAGE_BYTES);
+        let mut agent = MessageStream::new(Box::new(near), MAX_AGENT_MESSAGE_BYTES);
+        let mut server = MessageStream::new(Box::new(far), MAX_AGENT_MESSAGE_BYTES);
+        for heartbeat in heartbeats {
+            agent.writer.send(&encode(heartbeat), None).await.unwrap();
+        }
+        agent.writer.flush().await.unwrap();
+        drop(agent);
+
+        let mut loss = None;
+        receive_heartbeats(&mut server.reader, &mut loss).await;
+        loss
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_stream_in_use_is_a_loss() {
+        assert_eq!(loss_after(&[]).await, None);
+        assert_eq!(loss_after(&[Heartbeat::default()]).await, Some(Loss::Closed));
+        assert_eq!(loss_after(&[Heartbeat::default(), Heartbeat { is_moving: true }]).await, None);
+    }
 }
