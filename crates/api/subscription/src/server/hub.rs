@@ -1,9 +1,13 @@
 //! Finds the watches that the catalog's changes affect.
 //!
+//! The watchers of a popular name are woken in waves, one in each round. So they do not hold up the
+//! changes of other names, and a name that keeps changing costs each of them only a few batches a
+//! second.
+//!
 //! **Invariant**: [`Subscriber::take_changes`] returns a state together with every watch that has
 //! changed between the previous call and that state.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,6 +25,10 @@ use crate::protocol::{ChannelId, WatchId};
 
 /// Minimum time between two rounds of wake-ups. The changes in between share one batch.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
+/// The number of waves that reach all sessions.
+const MAX_WAVES: usize = 20;
+/// The smallest size of a wave. A name is popular if its watchers do not fit into one.
+const MIN_WAVE_SIZE: usize = 32;
 
 type SubscriberId = u64;
 
@@ -56,12 +64,15 @@ struct Registry {
     /// The changes up to this index have been marked.
     marked_up_to: Index,
     /// The sessions that the next round wakes.
-    to_wake: Vec<Arc<Notify>>,
+    to_wake: BTreeSet<SubscriberId>,
+    /// The sessions that wait for a wave, each at most once.
+    queue: VecDeque<SubscriberId>,
 }
 
 struct Inbox {
     marked: Marked,
     wakeup: Arc<Notify>,
+    is_queued: bool,
 }
 
 impl Hub {
@@ -76,13 +87,15 @@ impl Hub {
             let to_wake = {
                 let mut registry = self.registry.lock();
                 registry.mark_changes(&self.reader.state());
-                std::mem::take(&mut registry.to_wake)
+                registry.next_round()
             };
             for wakeup in to_wake {
                 wakeup.notify_one();
             }
             tokio::time::sleep(MIN_ROUND_INTERVAL).await;
-            watcher.changed().await;
+            if self.registry.lock().queue.is_empty() {
+                watcher.changed().await;
+            }
         }
     }
 
@@ -91,7 +104,8 @@ impl Hub {
         let mut registry = self.registry.lock();
         registry.last_id += 1;
         let id = registry.last_id;
-        let inbox = Inbox { marked: Marked::default(), wakeup: Arc::clone(&wakeup) };
+        let inbox =
+            Inbox { marked: Marked::default(), wakeup: Arc::clone(&wakeup), is_queued: false };
         registry.inboxes.insert(id, inbox);
         Subscriber { hub: self, id, wakeup }
     }
@@ -159,16 +173,48 @@ impl Registry {
             // The state was replaced, or has had too many changes at once.
             None => self.watches.values().collect(),
         };
-        for (&(subscriber, channel), &number) in affected.into_iter().flatten() {
-            let Some(inbox) = self.inboxes.get_mut(&subscriber) else {
-                continue;
-            };
-            if inbox.marked.watches.is_empty() {
-                inbox.marked.since = since;
-                self.to_wake.push(Arc::clone(&inbox.wakeup));
+        for watchers in affected {
+            let is_popular = watchers.len() > self.wave_size();
+            for (&(subscriber, channel), &number) in watchers {
+                let Some(inbox) = self.inboxes.get_mut(&subscriber) else {
+                    continue;
+                };
+                if inbox.marked.watches.is_empty() {
+                    inbox.marked.since = since;
+                }
+                inbox.marked.watches.insert(WatchId { channel, number });
+
+                if !is_popular {
+                    self.to_wake.insert(subscriber);
+                } else if !inbox.is_queued {
+                    inbox.is_queued = true;
+                    self.queue.push_back(subscriber);
+                }
             }
-            inbox.marked.watches.insert(WatchId { channel, number });
         }
+    }
+
+    fn wave_size(&self) -> usize {
+        self.inboxes.len().div_ceil(MAX_WAVES).max(MIN_WAVE_SIZE)
+    }
+
+    /// Returns the sessions to wake now: the watchers of ordinary names, and then one wave.
+    fn next_round(&mut self) -> Vec<Arc<Notify>> {
+        let mut due = Vec::from_iter(std::mem::take(&mut self.to_wake));
+        let wave_size = self.wave_size().min(self.queue.len());
+        for subscriber in self.queue.drain(..wave_size) {
+            if let Some(inbox) = self.inboxes.get_mut(&subscriber) {
+                inbox.is_queued = false;
+                due.push(subscriber);
+            }
+        }
+
+        due.iter()
+            .filter_map(|subscriber| self.inboxes.get(subscriber))
+            // A session takes all its changes whenever it sends anything.
+            .filter(|inbox| !inbox.marked.watches.is_empty())
+            .map(|inbox| Arc::clone(&inbox.wakeup))
+            .collect()
     }
 }
 
@@ -184,4 +230,71 @@ fn affected_keys(change: &Change) -> impl Iterator<Item = CatalogKey> {
 /// Frees the memory of removed entries, which no quota counts.
 pub(super) fn shrink_if_sparse<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
     map.shrink_to(4 * map.len());
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    use herald_runtime::clock;
+
+    use super::*;
+    use crate::fixture::TestCluster;
+
+    const SESSIONS: usize = 1_000;
+
+    fn watch<'a>(hub: &'a Hub, services: &[&str]) -> Subscriber<'a> {
+        let subscriber = hub.register();
+        for (number, service) in (0..).zip(services) {
+            let key = CatalogKey::Service(service.parse().unwrap());
+            subscriber.watch(WatchId { channel: 0, number }, key);
+        }
+        subscriber.take_changes();
+        subscriber
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn popular_name_goes_out_in_waves_behind_other_names() {
+        let cluster = TestCluster::start();
+        cluster.register("a", "other", 80);
+        let hub = Hub::new(cluster.servers[0].replica.reader.clone());
+        let mut subscribers: Vec<_> = (0..10).map(|_| watch(&hub, &["web", "db"])).collect();
+        subscribers.resize_with(SESSIONS, || watch(&hub, &["web"]));
+
+        cluster.register("b", "web", 80);
+        cluster.register("c", "db", 80);
+        let start = clock::now();
+        let waits = subscribers.iter().map(async |subscriber| {
+            subscriber.woken().await;
+            start.elapsed()
+        });
+        let delays = tokio::select! {
+            delays = join_all(waits) => delays,
+            () = hub.run() => unreachable!(),
+            () = sleep(Duration::from_millis(500)) => panic!("a session was not woken"),
+        };
+
+        assert_eq!(delays[..10], [Duration::ZERO; 10]);
+        assert_eq!(BTreeSet::from_iter(delays).len(), MAX_WAVES);
+    }
+
+    #[tokio::test]
+    async fn name_that_keeps_changing_reaches_each_session_once_in_a_cycle() {
+        let cluster = TestCluster::start();
+        let hub = Hub::new(cluster.servers[0].replica.reader.clone());
+        let _subscribers: Vec<_> = (0..SESSIONS).map(|_| watch(&hub, &["web"])).collect();
+
+        let mut registry = hub.registry.lock();
+        let mut woken = Vec::new();
+        for port in (1..).take(MAX_WAVES) {
+            cluster.register("a", "web", port);
+            registry.mark_changes(&hub.reader.state());
+            woken.extend(registry.next_round().iter().map(Arc::as_ptr));
+        }
+
+        assert_eq!(woken.len(), SESSIONS);
+        assert_eq!(BTreeSet::from_iter(woken).len(), SESSIONS);
+        assert!(registry.queue.len() <= SESSIONS);
+    }
 }
