@@ -18,11 +18,12 @@ pub(crate) mod worker;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use procfs::{Current, Meminfo};
 use tokio::time::sleep;
 
 use herald_runtime::clock::monotonic;
+use herald_testkit::Signal;
 
 use self::processes::{Fleet, connect};
 use self::protocol::{INSTANCES, NAMES, Phase, SHARED_INSTANCES, SHARED_SERVICE};
@@ -40,6 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a leader is observed after a fault. It grants agents 30 s before it fails their nodes.
 const OBSERVATION: Duration = Duration::from_secs(35);
+/// How long a server is suspended before it is killed. Its agents give it up within 5 s.
+const SILENCE: Duration = Duration::from_secs(6);
 /// A fleet is given up when the machine has less memory available.
 const MIN_AVAILABLE_BYTES: u64 = 1 << 30;
 
@@ -65,6 +68,8 @@ enum Fault {
     Leader,
     #[display("All servers are killed and restarted")]
     All,
+    #[display("A follower falls silent")]
+    Silence,
 }
 
 /// The traffic with which that of a recovery is compared.
@@ -92,7 +97,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
             result = Box::pin(measure(&mut fleet, options)) => result?,
             result = wait_for_low_memory() => {
                 result?;
-                println!("- GIVEN UP: the machine is out of memory");
+                bail!("the machine is out of memory");
             }
         }
         println!("\n### At the end\n");
@@ -117,7 +122,7 @@ async fn measure(fleet: &mut Fleet, options: &Options) -> Result<()> {
         steady_bytes_per_second: steady_state(fleet, options.seconds).await?,
     };
     if !options.no_faults {
-        for fault in [Fault::Follower, Fault::Leader, Fault::All] {
+        for fault in [Fault::Follower, Fault::Leader, Fault::All, Fault::Silence] {
             println!("\n### {fault}\n");
             inject(fleet, fault, &baseline).await?;
         }
@@ -188,16 +193,17 @@ async fn steady_state(fleet: &mut Fleet, duration: Duration) -> Result<f64> {
 
 /// Causes `fault`, measures the recovery, and leaves all servers running.
 async fn inject(fleet: &mut Fleet, fault: Fault, baseline: &Baseline) -> Result<()> {
-    let Ok(leader) = fleet.cluster.leader_index().await else {
-        println!("- SKIPPED: the servers agree on no leader");
-        return Ok(());
-    };
-    let victim = if fault == Fault::Follower { (leader + 1) % 3 } else { leader };
+    let leader = fleet.cluster.leader_index().await?;
+    let victim = if fault == Fault::Leader { leader } else { (leader + 1) % 3 };
     let agents = fleet.metric("agents_without_gossip").await;
     println!("- agents at each server: {agents:?}; s{} leads", leader + 1);
     let before = Incidents::read(fleet).await?;
     fleet.advance_traffic()?;
     let start = monotonic();
+    if fault == Fault::Silence {
+        fleet.cluster.servers[victim].daemon.process.signal(Signal::SIGSTOP)?;
+        sleep(SILENCE).await;
+    }
     fleet.cluster.servers[victim].daemon.process.kill()?;
     if fault == Fault::All {
         for server in &mut fleet.cluster.servers {
@@ -209,7 +215,7 @@ async fn inject(fleet: &mut Fleet, fault: Fault, baseline: &Baseline) -> Result<
     }
     fleet.print_process_ids();
 
-    add_marker(fleet, start).await;
+    add_marker(fleet, start).await?;
     let has_leader_since = monotonic();
     wait_for_agents(fleet, "all current again", start, RECOVERY_TIMEOUT).await?;
     let total = fleet.advance_traffic()? as f64;
@@ -231,17 +237,16 @@ async fn inject(fleet: &mut Fleet, fault: Fault, baseline: &Baseline) -> Result<
     Ok(())
 }
 
-async fn add_marker(fleet: &mut Fleet, start: Instant) {
+async fn add_marker(fleet: &mut Fleet, start: Instant) -> Result<()> {
     fleet.request.markers += 1;
     let body = registration(SHARED_SERVICE, fleet.request.markers);
     let write = async || {
         let server = fleet.running_servers().next().context("no server runs")?;
         connect(server).await?.put(CATALOG_REGISTER, body.clone()).await
     };
-    match eventually(write).await {
-        Ok(()) => println!("- first write: after {:.1?}", start.elapsed()),
-        Err(error) => println!("- first write: FAILED: {error:#}"),
-    }
+    eventually(write).await.context("no write succeeds")?;
+    println!("- first write: after {:.1?}", start.elapsed());
+    Ok(())
 }
 
 /// Starts a killed server, and waits until it has caught up.
@@ -256,10 +261,8 @@ async fn bring_back(fleet: &mut Fleet, victim: usize) -> Result<()> {
         ensure!(applied.iter().all(|applied| *applied >= index), "the indexes are {applied:?}");
         fleet.cluster.agreed_leader_index().await
     };
-    match eventually(has_caught_up).await {
-        Ok(_) => println!("- the server is back: after {:.1?}", start.elapsed()),
-        Err(error) => println!("- the server is NOT back: {error:#}"),
-    }
+    eventually(has_caught_up).await.context("the server is not back")?;
+    println!("- the server is back: after {:.1?}", start.elapsed());
     before.print_growth(fleet).await
 }
 
@@ -300,12 +303,11 @@ async fn wait_for_agents(fleet: &Fleet, goal: &str, start: Instant, limit: Durat
         }
         sleep(POLL_INTERVAL).await;
     }
-    println!("- {goal}: TIMEOUT after {:.1?}", start.elapsed());
     for server in &fleet.cluster.servers {
         eprintln!("--- {}\n{}", server.name, server.daemon.log_tail());
     }
     eprintln!("--- first worker\n{}", fleet.workers[0].daemon.log_tail());
-    Ok(())
+    bail!("{goal}: timeout after {:.1?}", start.elapsed())
 }
 
 fn describe_bytes(bytes: f64, fleet: &Fleet) -> String {
