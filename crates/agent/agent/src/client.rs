@@ -91,6 +91,7 @@ fn follow_gossip(
 ) {
     watch_servers(lan, config, tasks, move |current| {
         servers.set_consul(current.has_consul);
+        servers.rotation().set_node_count(current.pool_size);
         servers.set(&current.alive, &current.failed);
         if !current.alive_changed {
             return;
@@ -202,6 +203,8 @@ struct ServerAddresses {
     alive_changed: bool,
     /// Whether a Consul server is alive.
     has_consul: bool,
+    /// The number of all members, rounded up to a power of two so that it seldom changes.
+    pool_size: usize,
 }
 
 /// Spawns a task that calls `on_change` with the current servers whenever they change.
@@ -230,6 +233,7 @@ fn watch_servers(
             if current.alive_changed
                 || current.failed != previous.failed
                 || current.has_consul != previous.has_consul
+                || current.pool_size != previous.pool_size
             {
                 on_change(&current);
                 previous = current;
@@ -248,7 +252,8 @@ fn server_addresses(members: &[Member], datacenter: &Datacenter) -> ServerAddres
     let has_consul = members
         .iter()
         .any(|member| member.status == MemberStatus::Alive && is_non_herald_server(&member.tags));
-    ServerAddresses { alive, failed, alive_changed: false, has_consul }
+    let pool_size = members.len().next_power_of_two();
+    ServerAddresses { alive, failed, alive_changed: false, has_consul, pool_size }
 }
 
 /// Returns the RPC addresses of the servers of `datacenter` that have `status`.

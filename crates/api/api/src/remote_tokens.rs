@@ -20,9 +20,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use herald_acl::object::{ANONYMOUS_SECRET, Digest, Policy, Role, Token};
 use herald_acl::{AccessDenied, DownPolicy, Permissions, TokenKind};
+use herald_rpc::Rotation;
 use herald_runtime::clock;
 use herald_subscription::protocol::fingerprint;
-use herald_subscription::{Channel, Event};
+use herald_subscription::{Channel, Event, Interruption};
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 use crate::error::MethodError;
@@ -39,6 +40,8 @@ const MAX_IDLE: Duration = Duration::from_secs(600);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before retrying a failed call.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The most time that the subscription gets to connect, after its own delay, before a call is made.
+const MAX_RECONNECT_TIME: Duration = Duration::from_secs(1);
 /// Delay after a response that changed nothing, which bounds the rate of calls.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -232,9 +235,10 @@ impl TokenWatches {
             let (confirmations, confirmed) = watch::channel(None);
             let channel = forwarder.channel(context.token.clone());
             let ttl = forwarder.config.access.config.token_ttl;
+            let rotation = forwarder.servers.rotation();
             tokio::select! {
                 () = follow(&forwarder, context, index, &status, confirmed, is_used) => {}
-                () = report_confirmations(channel, ttl, confirmations) => {}
+                () = report_confirmations(channel, rotation, ttl, confirmations) => {}
             }
             all_watches.lock().remove(&digest);
         });
@@ -246,6 +250,7 @@ impl TokenWatches {
 /// channel cannot tell. Never returns.
 async fn report_confirmations(
     channel: Option<Channel>,
+    rotation: &Rotation,
     ttl: Duration,
     confirmations: watch::Sender<Option<u128>>,
 ) {
@@ -256,10 +261,18 @@ async fn report_confirmations(
     channel.set_heartbeat_interval(ttl);
     let mut granted = None;
     loop {
-        let confirmed = match channel.next().await {
+        let previous = *confirmations.borrow();
+        let mut event = channel.next().await;
+        if previous.is_some() && matches!(event, Event::Interrupted(Interruption::Disconnected)) {
+            // Calls for their tokens would bring all agents of a dead server to the others at once.
+            let delay = rotation.reconnect_delay();
+            let grace = ttl.min(delay + delay.min(MAX_RECONNECT_TIME));
+            event = timeout(grace, channel.next()).await.unwrap_or(event);
+        }
+        let confirmed = match event {
             Event::Opened { fingerprint, .. } => {
                 granted = Some(fingerprint);
-                None
+                previous.filter(|previous| *previous == fingerprint)
             }
             Event::Batch(batch) if batch.contact.has_leader => granted,
             Event::Batch(_) | Event::Interrupted(_) => None,
@@ -329,7 +342,8 @@ async fn follow(
                 // The next call does not block, so that it shows at once whether servers are back.
                 context.index = None;
                 status.send_modify(|current| current.record_failure(ttl));
-                sleep(RETRY_DELAY).await;
+                let delay = RETRY_DELAY.max(servers.servers.rotation().reconnect_delay());
+                drop(timeout(delay, confirmed.changed()).await);
             }
         }
     }
@@ -426,9 +440,12 @@ fn digest(token: Option<&TokenSecret>) -> Digest {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
     use herald_rpc::PoolConfig;
     use herald_runtime::metrics::Metrics;
     use herald_runtime::task::Tasks;
+    use herald_subscription::fixture::TestCluster;
 
     use super::*;
     use crate::Config;
@@ -458,5 +475,46 @@ mod tests {
         assert!(!gets_watch("caller"));
         assert!(gets_watch("dns"));
         assert!(gets_watch("agent"));
+    }
+
+    /// Follows a token at an agent that waits 3 to 6 s before it reconnects.
+    async fn confirmed_token(ttl: Duration) -> (TestCluster, watch::Receiver<Option<u128>>) {
+        let cluster = TestCluster::start();
+        let rotation = Arc::clone(&cluster.rotation);
+        while rotation.reconnect_delay() < Duration::from_secs(3) {
+            rotation.set_node_count(10_000);
+        }
+        let channel = Some(cluster.subscription().channel(|| None));
+        let (sender, mut confirmed) = watch::channel(None);
+        cluster
+            .tasks
+            .spawn(async move { report_confirmations(channel, &rotation, ttl, sender).await });
+        confirmed.wait_for(Option::is_some).await.unwrap();
+        (cluster, confirmed)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn change_of_server_causes_no_call_for_an_unchanged_token() {
+        let (cluster, mut confirmed) = confirmed_token(Duration::from_secs(30)).await;
+
+        cluster.move_agents_to(1);
+        assert!(timeout(Duration::from_secs(60), confirmed.changed()).await.is_err());
+
+        cluster.servers[2].replica.permissions.send_replace(None);
+        cluster.move_agents_to(2);
+        assert!(timeout(Duration::from_secs(7), confirmed.wait_for(Option::is_none)).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn token_stays_confirmed_without_a_server_for_at_most_its_ttl_or_7_seconds() {
+        for (ttl_seconds, limit_millis) in [(1, 1_010), (30, 7_010)] {
+            let (cluster, mut confirmed) = confirmed_token(Duration::from_secs(ttl_seconds)).await;
+
+            cluster.servers[1].is_down.store(true, Ordering::Relaxed);
+            cluster.move_agents_to(1);
+
+            let limit = Duration::from_millis(limit_millis);
+            assert!(timeout(limit, confirmed.wait_for(Option::is_none)).await.is_ok());
+        }
     }
 }

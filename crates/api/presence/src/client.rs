@@ -22,7 +22,7 @@ use herald_runtime::retry::{Backoff, FailureLog};
 use herald_types::{Datacenter, Member, MemberStatus, Node};
 
 use crate::link::{Link, LinkError};
-use crate::protocol::{Event, Hello, Notice, Status};
+use crate::protocol::{Event, FAILURE_TIMEOUT, Hello, Notice, Status};
 
 /// Idle time after which a server is pinged, and how long it may then take to respond. Their sum
 /// leaves time to reach another server before the node fails.
@@ -37,13 +37,13 @@ const MAX_IDLE_STREAMS: usize = 2;
 /// How long an attempt runs alone before the next server is tried beside it.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(1_500);
 /// The same for the server that was just lost. It responds at once after a reset, or not at all.
-const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+const REOPEN_DELAY: Duration = Duration::from_millis(250);
 /// The shortest and the longest delay after all servers have failed.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(3);
 /// A stream that has lasted this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
-/// Longest interval at which a connected agent considers another server.
+/// Longest interval at which a connected agent of a small cluster considers another server.
 const MOVE_INTERVAL: Duration = Duration::from_secs(4);
 /// How many events are queued, and how many are remembered in order to drop duplicates.
 const MAX_EVENTS: usize = 256;
@@ -237,12 +237,15 @@ impl Client<'_> {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut failure_log = FailureLog::default();
         let mut previous = None;
+        let mut disconnected_at = clock::now();
+        let mut min_delay = Duration::ZERO;
         loop {
-            match self.connect(previous.take()).await {
+            match self.connect(previous.take(), ATTEMPT_DELAY.max(min_delay)).await {
                 Ok(link) => {
                     failure_log.reset();
                     let connected_at = clock::now();
                     previous = Some(self.stay_connected(link).await);
+                    disconnected_at = clock::now();
                     if connected_at.elapsed() >= STABLE_AFTER {
                         backoff.reset();
                     }
@@ -261,8 +264,26 @@ impl Client<'_> {
                     self.servers.set(&self.presence.all_addresses(), &[]);
                 }
             }
-            sleep(with_jitter(backoff.next_delay())).await;
+
+            // By then the node has either failed, or all agents are looking for a server. Haste
+            // would only multiply the servers' work.
+            min_delay = if disconnected_at.elapsed() >= FAILURE_TIMEOUT {
+                self.servers.rotation().reconnect_delay()
+            } else {
+                Duration::ZERO
+            };
+            sleep(with_jitter(backoff.next_delay()).max(min_delay)).await;
         }
+    }
+
+    /// Returns how long to wait before turning away from `server`, as its other agents may do too.
+    fn delay_before_leaving(&self, server: SocketAddr) -> Duration {
+        // A proxy can fail while its server lives, and may lead to the same server several times.
+        // The agent then needs all its time.
+        if self.presence.is_proxy(server) {
+            return Duration::ZERO;
+        }
+        self.servers.rotation().reconnect_delay()
     }
 
     /// Returns every address that may be a server's, the most promising first.
@@ -275,9 +296,10 @@ impl Client<'_> {
     async fn connect(
         &self,
         previous: Option<SocketAddr>,
+        attempt_delay: Duration,
     ) -> Result<Link, BTreeMap<SocketAddr, LinkError>> {
         let mut candidates = self.candidates(previous).into_iter();
-        let mut delay = if previous.is_some() { RECONNECT_DELAY } else { ATTEMPT_DELAY };
+        let mut delay = if previous.is_some() { REOPEN_DELAY } else { attempt_delay };
         let mut attempts = FuturesUnordered::new();
         let mut failures = BTreeMap::new();
         loop {
@@ -286,11 +308,18 @@ impl Client<'_> {
             }
             match timeout(delay, attempts.next()).await {
                 Ok(Some((_, Ok(link)))) => return Ok(link),
-                Ok(Some((server, Err(error)))) => drop(failures.insert(server, error)),
+                Ok(Some((server, Err(error)))) => {
+                    // A refusal suggests that the server has died. A silent one may be alive and
+                    // report this agent as lost, which leaves no time to wait.
+                    if previous == Some(server) && error.is_refusal() && attempts.is_empty() {
+                        sleep(self.delay_before_leaving(server)).await;
+                    }
+                    failures.insert(server, error);
+                }
                 Ok(None) => return Err(failures),
                 Err(_elapsed) => {}
             }
-            delay = ATTEMPT_DELAY;
+            delay = attempt_delay;
         }
     }
 
@@ -335,6 +364,7 @@ impl Client<'_> {
     fn receive(&self, server: SocketAddr, notice: Notice<'_>) {
         if let Some(status) = notice.status {
             self.presence.receive_status(status);
+            self.servers.rotation().set_node_count(self.presence.node_count());
             self.servers.set(&self.presence.usable_servers(server), &[]);
         }
         if let Some(event) = notice.event {
@@ -348,7 +378,7 @@ impl Client<'_> {
     async fn find_better_server(&self, current: SocketAddr) -> Option<Link> {
         let rotation = self.servers.rotation();
         loop {
-            sleep(with_jitter(MOVE_INTERVAL)).await;
+            sleep(with_jitter(MOVE_INTERVAL) + self.delay_before_leaving(current)).await;
             let mut candidates = if self.presence.is_monitored() {
                 Vec::from_iter(rotation.first())
             } else {

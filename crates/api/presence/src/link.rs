@@ -92,6 +92,16 @@ impl Link {
     }
 }
 
+impl LinkError {
+    /// Returns whether nothing listens at the server's address.
+    pub(crate) fn is_refusal(&self) -> bool {
+        let Self::Call(CallError::Connect { source, .. }) = self else {
+            return false;
+        };
+        source.kind() == io::ErrorKind::ConnectionRefused
+    }
+}
+
 impl From<CallError> for LinkError {
     fn from(error: CallError) -> Self {
         let CallError::Remote(message) = &error else {

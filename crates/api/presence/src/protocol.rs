@@ -14,6 +14,8 @@ pub const ROSTER: &str = "Status.Roster";
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// A server ends a stream on which it has received nothing for this long.
 pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long after its last contact an agent fails.
+pub(crate) const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server holds a call of [`ROSTER`] while nothing changes.
 pub(crate) const ROSTER_WAIT: Duration = Duration::from_secs(1);
 

@@ -32,8 +32,9 @@ pub struct TestCluster {
     /// The servers.
     pub servers: [Arc<TestServer>; 3],
     /// The server that agents use.
-    rotation: Arc<Rotation>,
-    tasks: Tasks,
+    pub rotation: Arc<Rotation>,
+    /// Runs the servers and the agents.
+    pub tasks: Tasks,
 }
 
 /// One server.

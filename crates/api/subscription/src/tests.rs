@@ -304,3 +304,19 @@ async fn server_forgets_removed_watches_channels_and_subscriptions() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!((server.metric("subscriptions"), server.metric("subscription_names")), (0, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn agent_of_a_large_datacenter_waits_before_it_reconnects() {
+    let (cluster, mut channel) = watching_web().await;
+    while cluster.rotation.reconnect_delay() < Duration::from_secs(3) {
+        cluster.rotation.set_node_count(10_000);
+    }
+    let is_opened = |event: &Event| matches!(event, Event::Opened { .. });
+
+    cluster.move_agents_to(1);
+    assert!(!events_within(&mut channel, 1).await.iter().any(is_opened));
+    cluster.announce_all_servers();
+    assert!(!events_within(&mut channel, 1).await.iter().any(is_opened));
+
+    assert!(events_within(&mut channel, 5).await.iter().any(is_opened));
+}

@@ -50,7 +50,8 @@ struct Shared {
 
 impl Subscription {
     /// Creates a subscription that follows the first server of `rotation`, and waits at most
-    /// `max_backoff` between attempts. It connects once it has a channel.
+    /// `max_backoff` between attempts. It connects once it has a channel, and again
+    /// [`Rotation::reconnect_delay`] after it has lost a server.
     pub fn new(
         connector: impl Connector,
         rotation: Arc<Rotation>,
@@ -115,10 +116,13 @@ impl Shared {
             };
             let started = clock::now();
             let result = self.follow(server).await;
-            if started.elapsed() >= STABLE_AFTER {
+            // An attempt that has timed out has lasted long too, but must not reset the backoff.
+            let was_connected = !matches!(result, Err(ConnectionError::Connect(_)));
+            if was_connected && started.elapsed() >= STABLE_AFTER {
                 backoff.reset();
             }
 
+            let known = self.rotation.all();
             let delay = match result {
                 Ok(()) => continue,
                 Err(
@@ -131,12 +135,16 @@ impl Shared {
                 Err(error) => {
                     tracing::debug!("the subscription at {server} has failed: {error}");
                     self.rotation.mark_failed(server);
+                    // Unlike the backoff, this does not end when the list of servers changes,
+                    // because all agents learn of that together.
+                    if was_connected {
+                        sleep(self.rotation.reconnect_delay()).await;
+                    }
                     backoff.next_delay()
                 }
             };
-            // The agents of a failed server must not all reconnect at the same moment.
+            // Jitter keeps the agents out of lockstep.
             let delay = delay.mul_f64(rand::rng().random_range(0.5..1.0));
-            let known = self.rotation.all();
             drop(
                 timeout(delay, self.rotation.wait_until(|rotation| rotation.all() != known)).await,
             );

@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use herald_runtime::clock;
+use herald_runtime::simulation::rare_branch;
 use herald_runtime::task::Tasks;
 
 use super::{CallError, Pool, remote_error};
@@ -38,6 +39,11 @@ const RESTORE_INTERVAL: Duration = Duration::from_secs(120);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for pinging all servers at once, when this agent may be partitioned.
 const PARTITION_PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The agents of a failed server reconnect within this time for each node of the datacenter. It is
+/// about what a TLS handshake costs a server.
+const RECONNECT_WINDOW_PER_NODE: Duration = Duration::from_millis(2);
+/// The upper bound of that window. An agent without gossip may have only 8 s left to reconnect.
+const MAX_RECONNECT_WINDOW: Duration = Duration::from_secs(6);
 
 /// The order in which servers are called. The first is used until a call to it fails.
 #[derive(Debug, Default)]
@@ -48,6 +54,7 @@ pub struct Rotation {
     maybe_partitioned: AtomicBool,
     /// Notified when the servers or their order may have changed.
     changed: Notify,
+    reconnect_delay: Mutex<Duration>,
 }
 
 /// The servers in their current and their preferred order.
@@ -89,6 +96,23 @@ impl Rotation {
         // `false` sorts first. The sort is stable, so both groups keep their relative order.
         order.current.sort_by_key(|server| servers.contains(server));
         order.preferred.sort_by_key(|server| servers.contains(server));
+    }
+
+    /// Picks a new [`Rotation::reconnect_delay`] for a datacenter of this size.
+    pub fn set_node_count(&self, node_count: usize) {
+        let factor = u32::try_from(node_count).unwrap_or(u32::MAX);
+        let mut window = (RECONNECT_WINDOW_PER_NODE * factor).min(MAX_RECONNECT_WINDOW);
+        if rare_branch("an agent reconnects as late as in a large datacenter") {
+            window = MAX_RECONNECT_WINDOW;
+        }
+        *self.reconnect_delay.lock() = window.mul_f64(rand::rng().random());
+    }
+
+    /// Returns how long the agent's streams wait before they turn to another server, so that
+    /// thousands of agents do not arrive there at once: a random time of up to 6 s. The streams
+    /// share it, as they share their connection. Calls do not wait.
+    pub fn reconnect_delay(&self) -> Duration {
+        *self.reconnect_delay.lock()
     }
 
     /// Returns the server to call next.

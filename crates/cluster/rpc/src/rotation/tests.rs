@@ -376,3 +376,20 @@ fn returning_server_gets_its_share_of_agents_only_when_they_rebalance() {
     // The range is more than seven standard deviations to each side.
     assert!((800..1_200).contains(&moved), "{moved}");
 }
+
+#[test]
+fn reconnects_spread_over_a_window_that_grows_with_the_datacenter() {
+    let rotation = Rotation::default();
+    assert_eq!(rotation.reconnect_delay(), Duration::ZERO);
+
+    for (node_count, window_millis) in [(10, 20), (1_000, 2_000), (usize::MAX, 6_000)] {
+        let window = Duration::from_millis(window_millis);
+        let mut delays = BTreeSet::new();
+        for _ in 0..1_000 {
+            rotation.set_node_count(node_count);
+            delays.insert(rotation.reconnect_delay());
+        }
+        assert!(*delays.first().unwrap() < window / 10);
+        assert!((window * 9 / 10..=window).contains(delays.last().unwrap()));
+    }
+}
