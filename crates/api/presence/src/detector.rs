@@ -7,16 +7,21 @@ use tokio::time::Instant;
 
 use herald_raft::ServerId;
 
-use crate::protocol::{AgentKey, RosterReport, SILENCE_TIMEOUT};
+use crate::protocol::{AgentKey, FAILURE_TIMEOUT, RosterReport, SILENCE_TIMEOUT};
 use crate::roster::Loss;
 
 /// How long an agent may take to reopen a closed stream before it counts as unreachable.
 const REOPEN_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long after its last contact an agent fails.
-const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same if no server that the leader hears from has lost the agent, as after the death of a
-/// server or an election. Thousands of agents may then be looking for a server at once.
+/// Replaces [`FAILURE_TIMEOUT`] if no server that the leader hears from has lost the agent, as after
+/// the death of a server or an election. Thousands of agents may then be looking for a server.
 const GRACE_TIMEOUT: Duration = Duration::from_secs(30);
+/// While agents return and at least this many are still in their grace, the servers are probably
+/// slow to accept them. Failing their nodes would add to that load.
+const MIN_BACKLOG: usize = 100;
+/// How long the grace lasts after each such return, and at most in total. Agents that have really
+/// died do not return, so they do not prolong it.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_GRACE: Duration = Duration::from_secs(180);
 
 /// The rosters of the servers that respond to the leader.
 pub(crate) type Rosters = BTreeMap<ServerId, RosterIndex>;
@@ -46,6 +51,11 @@ pub(crate) struct Detector {
     agents: HashMap<AgentKey, Agent>,
     /// When the next agent becomes unreachable, unless it connects.
     next_deadline: Option<Instant>,
+    /// The number of agents that were in their grace in the last round, and so far in this one.
+    backlog: usize,
+    next_backlog: usize,
+    /// When an agent has last left a backlog of at least [`MIN_BACKLOG`].
+    progress_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -76,7 +86,14 @@ impl From<RosterReport> for RosterIndex {
 impl Detector {
     /// Creates a detector for which an agent expires after an absence of `reconnect_timeout`.
     pub(crate) fn new(reconnect_timeout: Duration) -> Self {
-        Self { reconnect_timeout, agents: HashMap::new(), next_deadline: None }
+        Self {
+            reconnect_timeout,
+            agents: HashMap::new(),
+            next_deadline: None,
+            backlog: 0,
+            next_backlog: 0,
+            progress_at: None,
+        }
     }
 
     /// Returns the verdict on an agent. Each round calls this for every node without gossip.
@@ -85,7 +102,10 @@ impl Detector {
         agent.is_judged = true;
         if let Some((id, _)) = rosters.iter().find(|(_, roster)| roster.connected.contains(&key)) {
             agent.server = Some(*id);
-            agent.absence = None;
+            let was_in_grace = agent.absence.take().is_some_and(|absence| absence.loss.is_none());
+            if was_in_grace && self.backlog >= MIN_BACKLOG {
+                self.progress_at = Some(now);
+            }
             return Verdict::Alive;
         }
 
@@ -95,14 +115,16 @@ impl Detector {
             since: now,
             loss: roster.and_then(|roster| roster.lost.get(&key)).copied(),
         });
-        if roster.is_none() {
-            // The loss may have been the first sign of the server's own failure.
+        let is_recovering = self.progress_at.is_some_and(|time| now < time + BACKLOG_TIMEOUT);
+        if roster.is_none() || is_recovering {
+            // The loss may have been a sign of the server's own failure, or of its overload.
             absence.loss = None;
         }
 
         let failure_timeout = match absence.loss {
             Some(Loss::Closed) => FAILURE_TIMEOUT,
             Some(Loss::Silent) => FAILURE_TIMEOUT.saturating_sub(SILENCE_TIMEOUT),
+            None if is_recovering => MAX_GRACE,
             None => GRACE_TIMEOUT,
         };
         if now - absence.since >= self.reconnect_timeout {
@@ -110,6 +132,9 @@ impl Detector {
         }
         if now - absence.since >= failure_timeout {
             return Verdict::Failed;
+        }
+        if absence.loss.is_none() {
+            self.next_backlog += 1;
         }
         // Silence sets no mark, because a server that is starved of CPU hears nobody.
         if absence.loss == Some(Loss::Closed) {
@@ -133,6 +158,7 @@ impl Detector {
     /// agent unreachable in time.
     pub(crate) fn finish_round(&mut self) -> Option<Instant> {
         self.agents.retain(|_, agent| std::mem::take(&mut agent.is_judged));
+        self.backlog = std::mem::take(&mut self.next_backlog);
         self.next_deadline.take()
     }
 }
@@ -262,5 +288,42 @@ mod tests {
         leader.detector.finish_round();
 
         assert!(leader.detector.agents.is_empty());
+    }
+
+    /// Returns the second in which a new leader first fails one of 1,000 absent agents, of which
+    /// `survivors` return at a rate of `per_second`.
+    fn first_failure(survivors: u64, per_second: u64) -> Option<u64> {
+        let mut detector = Detector::new(Duration::from_secs(1_000));
+        let started = herald_runtime::clock::now();
+        (0..200).find(|&second| {
+            let connected = (0..survivors.min(second * per_second)).collect();
+            let rosters = [(SERVER, RosterIndex { connected, ..RosterIndex::default() })].into();
+            let now = started + Duration::from_secs(second);
+            detector.finish_round();
+            (0..1_000).any(|agent| detector.judge(agent, &rosters, now) == Verdict::Failed)
+        })
+    }
+
+    #[test]
+    fn grace_lasts_while_many_agents_return_but_not_forever() {
+        assert_eq!(first_failure(1_000, 10), None);
+        assert_eq!(first_failure(1_000, 1), Some(MAX_GRACE.as_secs()));
+    }
+
+    #[test]
+    fn dead_agents_do_not_prolong_the_grace() {
+        assert_eq!(first_failure(500, 100), Some(GRACE_TIMEOUT.as_secs()));
+        assert_eq!(first_failure(500, 10), Some(50 + BACKLOG_TIMEOUT.as_secs()));
+    }
+
+    #[test]
+    fn closed_stream_sets_no_mark_while_many_agents_return() {
+        let mut leader = Leader::new();
+        leader.detector.progress_at = Some(leader.started);
+        leader.lose(SERVER, Loss::Closed);
+
+        assert_eq!(leader.verdict_at(0.0), Verdict::Undecided);
+        assert_eq!(leader.verdict_at(29.9), Verdict::Undecided);
+        assert_eq!(leader.verdict_at(30.0), Verdict::Failed);
     }
 }

@@ -14,7 +14,8 @@
 //!
 //! - Only a token that may write a node keeps that node alive. It gets only the events that it may
 //!   read.
-//! - An agent whose server or leader was lost has 30 s under the next leader to connect again.
+//! - An agent whose server or leader was lost has at least 30 s under the next leader to connect
+//!   again.
 //! - An agent gives up a working stream only once another server has accepted a new one, or in
 //!   order to pass a load balancer again.
 //! - The leader calls the servers, never the reverse, so no agent can forge a roster.
