@@ -338,7 +338,7 @@ impl Incidents {
         let report = fleet.report().await?;
         Ok(Self {
             failed_nodes: fleet.count_logged("has failed: its agent"),
-            marked_nodes: fleet.count_logged("is marked unreachable: its agent"),
+            marked_nodes: fleet.count_logged("is marked unreachable: its agent's connection"),
             term: fleet.max_metric("raft_term").await,
             lookups: report.lookups,
             failed_lookups: report.failed_lookups,
