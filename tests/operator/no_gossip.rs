@@ -193,3 +193,26 @@ async fn agent_exits_if_a_required_join_reaches_no_server() {
         assert!(agent.log().contains(reason), "{}", agent.log());
     }
 }
+
+#[tokio::test]
+async fn configured_key_and_event_watches_run_their_handlers() {
+    let cluster = TestCluster::start(1).await;
+    let server = &cluster.servers[0];
+    let key = r#"{ type = "key" key = "app" handler = "cat >>keys" }"#;
+    let event = r#"{ type = "event" name = "deploy" handler = "cat >>events" }"#;
+    let far = start_far(&cluster, &[&format!("-hcl=watches = [{key}, {event}]")]).await;
+    let input = |name: &str| far.directory.lines(name).concat();
+    // Each handler runs once at startup, so what follows reaches it as a change.
+    wait_until(async || !input("keys").is_empty() && !input("events").is_empty()).await;
+
+    succeeds(server, "kv put app x").await;
+    // "eA==" is "x" in base64.
+    wait_until(async || input("keys").contains(r#""Value":"eA==""#)).await;
+
+    wait_until(async || {
+        // Events are best effort.
+        cli(server, "event -name=deploy").await;
+        input("events").contains(r#""Name":"deploy""#)
+    })
+    .await;
+}

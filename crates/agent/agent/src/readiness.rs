@@ -98,8 +98,8 @@ impl Readiness {
         readiness.update();
         tasks.spawn_named("readiness", async move {
             while polled.update() {
-                let members = u32::try_from(polled.lan.members().len()).unwrap_or(u32::MAX);
-                tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_MEMBER * members).await;
+                let interval = poll_interval(polled.lan.members().len());
+                tokio::time::sleep(interval).await;
             }
         });
         readiness
@@ -231,5 +231,46 @@ impl Progress {
             *progress = AgentProgress { instances, changed_at: now };
         }
         false
+    }
+}
+
+fn poll_interval(pool_size: usize) -> Duration {
+    POLL_INTERVAL + POLL_INTERVAL_PER_MEMBER * u32::try_from(pool_size).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_gossip::admission::AdmitAll;
+    use herald_gossip::pool::GossipPoolConfig;
+    use herald_runtime::metrics::Metrics;
+
+    use super::*;
+
+    #[test]
+    fn polls_are_less_frequent_in_a_large_pool() {
+        assert_eq!(poll_interval(0), Duration::from_millis(10));
+        assert_eq!(poll_interval(10_000), Duration::from_millis(260));
+    }
+
+    #[tokio::test]
+    async fn unlisted_agents_are_awaited_until_the_deadline_and_never_again() {
+        let tasks = Tasks::new();
+        let config = GossipPoolConfig::lan("s1", ([127, 0, 0, 1], 0).into());
+        let lan = Pool::start(config, Arc::new(AdmitAll), &Metrics::new(), &tasks).unwrap();
+        let (writer, reader) = herald_store::open_server();
+        let raft = herald_raft::start_single_node(writer, &Metrics::new(), &tasks).await;
+        let readiness = Readiness::start(lan, reader.clone(), raft, Arc::default(), &tasks);
+        assert_eq!(reader.phase(), Phase::Ready);
+
+        readiness.expect_unlisted_agents();
+        assert_eq!(reader.phase(), Phase::Registering);
+
+        readiness.progress.lock().as_mut().unwrap().deadline = Some(clock::now());
+        readiness.update();
+        assert_eq!(reader.phase(), Phase::Ready);
+
+        readiness.expect_unlisted_agents();
+        assert_eq!(reader.phase(), Phase::Ready);
+        assert!(tasks.stop(Duration::from_secs(10)).await);
     }
 }

@@ -1,3 +1,5 @@
+mod scaling;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
