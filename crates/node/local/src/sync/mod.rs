@@ -6,7 +6,8 @@
 //!
 //! Periodically the task does a full sync (anti-entropy), comparing everything that the catalog has
 //! for this node. Full syncs are less frequent in larger clusters. A full sync also follows soon
-//! after a server joins, since that server may know nothing of this node.
+//! after a server joins, since that server may know nothing of this node, and a few follow a
+//! failure.
 //!
 //! With ACLs, each entry is sent with one of several tokens, which the module `tokens` lists.
 //!
@@ -18,6 +19,7 @@
 mod compare;
 mod deferred;
 mod failures;
+mod metrics;
 mod outcome;
 mod plan;
 mod refusals;
@@ -30,13 +32,11 @@ use std::time::Duration;
 use deferred::{DeferredEntries, log_capacity_event};
 use failures::is_expected_at_startup;
 use outcome::{Rejections, WriteOutcome};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
 use refusals::{RefusalReport, RefusalRetry};
 
 use herald_api::{Api, MethodError, TokenKind};
 use herald_runtime::clock;
-use herald_runtime::metrics::{metrics, set_count};
+use herald_runtime::metrics::set_count;
 use herald_runtime::retry::{Backoff, FailureLog};
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{Consistency, RequestContext, TokenSecret};
@@ -45,6 +45,7 @@ use super::core::SyncTokens;
 use super::pending::DirtyEntries;
 use super::state::LocalState;
 use super::{Local, Shared, SyncConfig, sleep_until};
+pub(crate) use metrics::SyncMetrics;
 pub(crate) use refusals::RefusedEntries;
 pub use schedule::NodeCount;
 
@@ -72,20 +73,6 @@ struct Round {
     is_full_sync: bool,
 }
 
-metrics! {
-    /// Metrics of catalog syncs.
-    pub(super) struct SyncMetrics {
-        commands: Counter = "local_sync_commands",
-            "Number of writes that this agent sent to sync its registrations to the catalog";
-        failures: Counter = "local_sync_failures",
-            "Number of attempts to sync to the catalog that failed and were retried";
-        rejections: Counter = "local_sync_rejections",
-            "Number of this agent's changes that the catalog rejected";
-        refused: Gauge = "local_sync_refused",
-            "Number of services and checks that this agent lacks permission to sync to the catalog";
-    }
-}
-
 impl Syncer {
     /// Runs until the agent stops. The first full sync starts immediately.
     pub(super) async fn run(self) {
@@ -94,6 +81,7 @@ impl Syncer {
         let mut backoff = Backoff::new(self.config.min_backoff, self.config.max_backoff);
         let mut failure_log = FailureLog::default();
         let mut has_synced = false;
+        let mut failed_at = None;
         let mut deferred = DeferredEntries::new(&self.config);
         let mut refusals = RefusalRetry::default();
         let mut agent_tokens = self.api.access().tokens.subscribe();
@@ -126,6 +114,11 @@ impl Syncer {
                     if is_full_sync {
                         full_sync_at = clock::now() + self.full_sync_delay();
                     }
+                    if let Some(failed_at) = failed_at {
+                        let age = clock::now().saturating_duration_since(failed_at);
+                        let delay = schedule::recheck_delay(age, self.config.nodes.get());
+                        full_sync_at = full_sync_at.min(clock::now() + delay);
+                    }
                     backoff.reset();
                 }
                 Err(error) => {
@@ -133,6 +126,7 @@ impl Syncer {
                     let age = clock::now().saturating_duration_since(started_at);
                     let is_expected = !has_synced && is_expected_at_startup(&error, age);
                     if !is_expected {
+                        failed_at = Some(clock::now());
                         failure_log.failed_with(&error, || {
                             tracing::warn!("syncing to the catalog failed, will retry: {error}");
                         });

@@ -12,6 +12,8 @@ use rand::RngExt;
 const SCALE_THRESHOLD: u64 = 128;
 /// Maximum delay of the full sync after a server joins.
 const MAX_SERVER_JOIN_DELAY: Duration = Duration::from_secs(2);
+/// Minimum delay of the full syncs that follow a failure.
+const MIN_RECHECK_DELAY: Duration = Duration::from_secs(10);
 
 /// A function that returns the current number of nodes. The default returns one.
 #[derive(Clone)]
@@ -45,6 +47,14 @@ impl fmt::Debug for NodeCount {
 /// Returns the delay until the next full sync: one to two intervals, scaled by cluster size.
 pub(super) fn full_sync_delay(interval: Duration, nodes: usize) -> Duration {
     with_jitter(interval.saturating_mul(scale_factor(nodes)))
+}
+
+/// Returns the longest delay until the next full sync, if a sync has failed `age` ago.
+///
+/// A write that has timed out may still wait at a suspended server, and undo newer writes when that
+/// resumes. This grows less likely with time, so the delay soon exceeds the normal one.
+pub(super) fn recheck_delay(age: Duration, nodes: usize) -> Duration {
+    full_sync_delay(MIN_RECHECK_DELAY.max(age / 2), nodes)
 }
 
 /// Returns a random delay for the full sync after a server joins.
@@ -121,5 +131,14 @@ mod tests {
         nodes.store(300, Ordering::Relaxed);
         assert_eq!(count.get(), 300);
         assert_eq!(format!("{:?}", NodeCount::default()), "NodeCount(1)");
+    }
+
+    #[test]
+    fn rechecks_after_a_failure_grow_less_frequent() {
+        let seconds = |age, nodes| recheck_delay(Duration::from_secs(age), nodes).as_secs();
+
+        assert!((10..=20).contains(&seconds(0, 1)));
+        assert!((120..=240).contains(&seconds(240, 1)));
+        assert!((80..=160).contains(&seconds(0, 10_000)));
     }
 }
