@@ -2,6 +2,7 @@
 //!
 //! **Invariant**: when a process ends, all its sockets close, even those that it has leaked.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -18,7 +19,37 @@ use herald_runtime::simulation::network::{Datagrams, Listener, Network, Stream};
 
 /// The open sockets of a machine's process. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Sockets(Arc<Mutex<Vec<Weak<dyn Close>>>>);
+pub(crate) struct Sockets {
+    open: Arc<Mutex<Vec<Weak<dyn Close>>>>,
+    /// The addresses on which this machine has listened.
+    own_addresses: Arc<Mutex<BTreeSet<SocketAddr>>>,
+}
+
+/// A machine's attempt to connect to itself, which finishes even if it is dropped.
+///
+/// turmoil-net never frees the port of a connection that is reset during its handshake. The
+/// simulated network works around that, but does not see a machine's packets to itself.
+struct LocalHandshake(Option<BoxFuture<'static, io::Result<TcpStream>>>);
+
+impl LocalHandshake {
+    async fn connect(peer: SocketAddr) -> io::Result<TcpStream> {
+        let mut handshake = Self(None);
+        let result = handshake.0.insert(Box::pin(TcpStream::connect(peer))).await;
+        handshake.0 = None;
+        result
+    }
+}
+
+impl Drop for LocalHandshake {
+    fn drop(&mut self) {
+        // Without a runtime, the process has ended, and its listener closes too.
+        if let Some(unfinished) = self.0.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(unfinished);
+        }
+    }
+}
 
 /// A socket that can be closed without its owner.
 struct Descriptor<T> {
@@ -39,7 +70,7 @@ impl<T: Send + 'static> Close for Mutex<Option<T>> {
 impl Sockets {
     /// Closes every socket.
     pub(crate) fn close_all(&self) {
-        let sockets = std::mem::take(&mut *self.0.lock());
+        let sockets = std::mem::take(&mut *self.open.lock());
         for socket in sockets.iter().filter_map(Weak::upgrade) {
             socket.close();
         }
@@ -47,7 +78,7 @@ impl Sockets {
 
     fn register<T: Send + 'static>(&self, socket: T) -> Descriptor<T> {
         let socket = Arc::new(Mutex::new(Some(socket)));
-        let mut table = self.0.lock();
+        let mut table = self.open.lock();
         table.retain(|other| other.strong_count() > 0);
         table.push(Arc::<Mutex<Option<T>>>::downgrade(&socket));
         Descriptor { socket, table: self.clone() }
@@ -57,14 +88,21 @@ impl Sockets {
 impl Network for Sockets {
     fn connect(&self, peer: SocketAddr) -> BoxFuture<'static, io::Result<Stream>> {
         let sockets = self.clone();
+        let is_local = self.own_addresses.lock().contains(&peer);
         Box::pin(async move {
-            let stream: Stream = Box::new(sockets.register(TcpStream::connect(peer).await?));
+            let connection = if is_local {
+                LocalHandshake::connect(peer).await?
+            } else {
+                TcpStream::connect(peer).await?
+            };
+            let stream: Stream = Box::new(sockets.register(connection));
             Ok(stream)
         })
     }
 
     fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
         let listener = TcpListener::bind(address).now_or_never().expect("a bind does not wait")?;
+        self.own_addresses.lock().insert(address);
         Ok(Box::new(self.register(listener)))
     }
 
