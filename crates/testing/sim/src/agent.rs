@@ -1,7 +1,9 @@
 //! An agent on its machine, and the service manager that starts and stops it.
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,6 +12,7 @@ use tokio::sync::oneshot;
 
 use herald_agent::{Agent, ExitReason, StartError};
 use herald_config::{Config, Flags, closed_cluster_store};
+use herald_local::Local;
 use herald_raft::{Raft, Role};
 use herald_runtime::fs;
 use herald_runtime::metrics::Metrics;
@@ -70,6 +73,7 @@ pub(crate) struct AgentHost {
 struct ProcessState {
     server: Option<Server>,
     metrics: Option<Metrics>,
+    local: Option<Local>,
     /// Whether the process has ended because Raft did not start.
     has_rejected_log: bool,
     /// Why the process has ended.
@@ -111,6 +115,15 @@ impl AgentHost {
     /// Returns the handles of a server that is running.
     pub(crate) fn server(&self) -> Option<Server> {
         self.process.lock().server.clone()
+    }
+
+    /// Returns whether the agent is in the middle of a sync with the catalog.
+    pub(crate) fn is_syncing(&self) -> bool {
+        let Some(local) = self.process.lock().local.clone() else {
+            return false;
+        };
+        // A pause has to wait exactly if a sync is in flight.
+        pin!(local.pause_sync()).poll(&mut Context::from_waker(Waker::noop())).is_pending()
     }
 
     /// Returns the metrics of an agent that is running.
@@ -260,6 +273,7 @@ impl Process {
         let server = |raft: &Raft| Server { raft: raft.clone(), state: agent.state().clone() };
         self.state.lock().server = agent.raft().map(server);
         self.state.lock().metrics = Some(agent.metrics().clone());
+        self.state.lock().local = Some(agent.local().clone());
 
         let signal = tokio::select! {
             signal = signal => signal?,

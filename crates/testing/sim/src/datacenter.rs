@@ -36,6 +36,8 @@ pub(crate) struct Datacenter {
     /// What a new agent of a closed cluster joins with.
     pub(crate) secrets: Option<JoinSecrets>,
     pub(crate) residents: Residents,
+    /// Whether all servers have lost their logs, and none has restored the snapshot yet.
+    pub(crate) awaits_restore: bool,
     pub(crate) undisturbed: Undisturbed,
     /// The index of each server's state when it was last checked.
     checked: Vec<Index>,
@@ -65,6 +67,7 @@ impl Datacenter {
             network,
             leader: None,
             residents: Residents::default(),
+            awaits_restore: false,
             undisturbed: Undisturbed::new(&world.cluster),
             checked: vec![Index::ZERO; world.cluster.servers],
             term: 0,
@@ -189,6 +192,14 @@ impl Datacenter {
     fn check_residents(&mut self, state: &State) -> Result<(), Violation> {
         let has_residents = state.kv.entries.get(RESIDENTS_KEY).is_some();
         let has_been_rebuilt = self.world.state().has_been_rebuilt;
+        if has_residents && self.awaits_restore {
+            self.awaits_restore = false;
+            // The first write of such a sync may have been applied together with the restore, so
+            // that no state in between has shown it.
+            for host in self.hosts.iter().filter(|host| host.is_syncing()) {
+                self.residents.exempt(&host.name);
+            }
+        }
         for host in &self.hosts[..self.world.cluster.primary_agents()] {
             let node = state.catalog.node(&host.name.parse().expect("the name is valid"));
             if !has_residents {

@@ -176,6 +176,7 @@ impl Operator {
         let count = self.world.cluster.servers;
         let wipe_servers = move |datacenter: &mut Datacenter| {
             datacenter.set_recovering(true);
+            datacenter.awaits_restore = true;
             for host in &mut datacenter.hosts[..count] {
                 host.kill();
                 host.wipe(&raft_directory());
