@@ -18,7 +18,7 @@ use super::{methods, methods_with_acls, start_server};
 
 /// The methods that do not look at the token.
 const OPEN: &str = "Catalog.ListDatacenters Coordinate.ListDatacenters Status.Ping Status.Leader \
-    Status.Peers Status.RaftStats Status.Voters Status.Heartbeat \
+    Status.Peers Status.RaftStats Status.Voters Status.Heartbeat Status.Time \
     ACL.ReplicationStatus ACL.BootstrapTokens";
 
 /// The methods that any valid token may call. Their results are filtered.
@@ -31,7 +31,7 @@ const FILTERED: &str = "Catalog.ListNodes Catalog.ListServices Catalog.ServiceLi
     Internal.ServiceHealth Internal.NodeHealth Internal.Locks Internal.History \
     PreparedQuery.List PreparedQuery.Get PreparedQuery.Explain PreparedQuery.Execute \
     PreparedQuery.ExecuteRemote ACL.PolicyResolve ACL.RoleResolve ACL.DryRunReport ACL.Login \
-    ACL.TokenRead";
+    ACL.TokenRead Problems.List";
 
 /// Calls `method` with a request that is valid for every method. The request refers to the service
 /// `vault` on the node `safe`. The fields of `overrides` replace those of the request.

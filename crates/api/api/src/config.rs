@@ -14,6 +14,8 @@ use herald_store::cluster::Autopilot;
 use herald_types::{Datacenter, RequestContext};
 use herald_wire::stored::session::MAX_SESSION_TTL;
 
+use crate::problem::Problems;
+
 keys! {
     /// This agent's datacenter and address, and the limits on blocking queries.
     #[derive(Clone, Debug)]
@@ -44,6 +46,8 @@ keys! {
         convert_archive: fn(&Contents) -> Result<State, ArchiveError> = |_| Err(ArchiveError::Foreign),
         /// Access control, which the agent starts from the `acl` settings.
         access: Arc<AccessControl>,
+        /// The problems of this agent.
+        problems: Problems,
     }
     pub fn new(datacenter: Datacenter, address: SocketAddr);
 }

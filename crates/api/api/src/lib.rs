@@ -61,6 +61,7 @@ mod keyring;
 mod method;
 pub mod methods;
 mod multi_error;
+mod problem;
 mod read_cache;
 mod remote_tokens;
 mod response;
@@ -83,6 +84,7 @@ pub use self::keyring::{
 };
 pub use self::method::{Enforcement, Lookup, Read, Row, Write};
 pub use self::multi_error::multi_error;
+pub use self::problem::{Problem, ProblemKind, Problems};
 pub use self::read_cache::{
     CacheRequest, CacheResult, HealthRead, HealthRequest, MIN_READ_INTERVAL, ReadCache,
 };

@@ -72,6 +72,7 @@ async fn start_components(
     // descriptors allow, and the RPC port that was bound.
     let (mut config, listener) = prepare(requested)?;
     config.api.access = access::start(&config, &metrics, &layers.back)?;
+    config.api.problems = herald_api::Problems::new(&config.identity.node);
     config.api.convert_archive = herald_import::convert_for_restore;
     let server_address = listener.as_ref().map(rpc::Listener::address);
     process_metrics::register(&metrics, VERSION, REVISION);

@@ -18,6 +18,7 @@ pub mod internal;
 pub mod kv;
 pub mod members;
 pub mod operator;
+pub mod problems;
 pub mod query;
 mod redact;
 pub mod register;
@@ -101,6 +102,9 @@ const METHODS: &[MethodEntry] = &[
     write::<OnLeader<operator::FinalizeUpgrade>>(),
     lookup::<operator::GetUsage>(),
     lookup::<operator::GetReport>(),
+    write::<problems::Report>(),
+    write::<problems::List>(),
+    lookup::<problems::Time>(),
     lookup::<status::Configuration>(),
     lookup::<status::Ping>(),
     lookup::<status::Leader>(),
@@ -114,12 +118,13 @@ const METHODS: &[MethodEntry] = &[
     (KEYRING_OPERATION, |service, call| Box::pin(internal::keyring_operation(service, call))),
 ];
 
-/// Starts the background tasks for coordinates, sessions, ACLs and autopilot. `node` is this
-/// agent's node name, and `lan` its pool, unless it runs without gossip.
+/// Starts the background tasks for coordinates, sessions, ACLs, autopilot and problems. `node` is
+/// this agent's node name, and `lan` its pool, unless it runs without gossip.
 pub fn start(api: &Api, node: &NodeName, lan: Option<&Pool>, metrics: &Metrics, tasks: &Tasks) {
     coordinate::start(api, node, lan, metrics, tasks);
     session::start(api, metrics, tasks);
     operator::start(api, metrics, tasks);
+    problems::start(api, metrics, tasks);
     api.start_acl_tasks(metrics, tasks);
 }
 

@@ -13,6 +13,7 @@ use herald_types::{Consistency, RequestContext};
 use super::{ClusterHealth, GetHealth, GetUpgrade, Upgrade};
 use crate::forward::Forwarder;
 use crate::method::Lookup;
+use crate::methods::problems::clock_offset;
 use crate::methods::status::Leader;
 use crate::server::Server;
 use crate::wire::{decode, encode, mesh_role, record};
@@ -251,15 +252,11 @@ async fn fetch_report(
     let context = RequestContext { consistency: Consistency::Stale, ..context.clone() };
     let sent = clock::timestamp().0;
     let reply = servers.read_at(address, &context, GetReport::METHOD, &encode(&())).await;
-    let received = clock::timestamp().0.max(sent);
+    let received = clock::timestamp().0;
 
     match reply.and_then(|bytes| Ok(decode::<ServerReport>(&bytes)?)) {
         Ok(report) => {
-            // The server read its clock at some time between `sent` and `received`, so only the
-            // distance to that range is certain to be an offset. The wrapping subtraction makes it
-            // negative for a clock that is behind.
-            let nearest_own_time = report.time.clamp(sent, received);
-            let clock_offset = report.time.wrapping_sub(nearest_own_time).cast_signed();
+            let clock_offset = clock_offset(report.time, sent..=received);
             Some(ServerReport { clock_offset, ..report })
         }
         Err(error) if error.is_unknown_method() => None,
