@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
+use herald_api::{ProblemKind, Problems};
 use herald_runtime::clock;
 use herald_runtime::conn_limit::quota::Reservation;
 use herald_runtime::metrics::{Metrics, metrics};
@@ -42,6 +43,8 @@ pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
 const MAX_BATCH_LEN: usize = 512;
 /// Maximum delay before check results are written.
 const FLUSH_DELAY: Duration = Duration::from_secs(1);
+/// The source of this task's entry in the agent's list of problems.
+const PROBLEM_SOURCE: &str = "journal";
 
 /// A change that waits for the journal.
 pub(super) struct QueuedChange {
@@ -91,6 +94,7 @@ pub(super) struct JournalWriter {
     shared: Arc<Shared>,
     files: Arc<Mutex<JournalFiles>>,
     metrics: JournalMetrics,
+    problems: Problems,
     /// Tracks the failures of deferred writes. A deferred write persists changes that are already in
     /// effect, such as check results.
     failure_log: FailureLog,
@@ -101,6 +105,7 @@ impl JournalWriter {
     pub(super) fn start(
         shared: Arc<Shared>,
         files: JournalFiles,
+        problems: Problems,
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> mpsc::Sender<QueuedChange> {
@@ -109,6 +114,7 @@ impl JournalWriter {
             shared,
             files: Arc::new(Mutex::new(files)),
             metrics: JournalMetrics::new(metrics),
+            problems,
             failure_log: FailureLog::default(),
         };
         tasks.spawn_draining(named("journal", writer.run(queue, tasks.stopping())));
@@ -212,6 +218,7 @@ impl JournalWriter {
         if let Err(error) = self.append_registrations(lines).await {
             self.metrics.failures.inc();
             tracing::error!("rejecting registrations, cannot write the journal: {error}");
+            self.report_problem(&error);
             return Err(PersistError::Disk { reason: error.to_string() });
         }
         Ok(())
@@ -255,11 +262,18 @@ impl JournalWriter {
             }
             Err(error) => {
                 self.metrics.failures.inc();
+                self.report_problem(&error);
                 self.failure_log.failed(|| {
                     tracing::error!("cannot persist check states, will retry: {error}");
                 });
             }
         }
+    }
+
+    /// Reports a problem, which ends with the next write that succeeds.
+    fn report_problem(&self, error: &WriteError) {
+        let text = format!("its last write of a registration or a check state has failed: {error}");
+        self.problems.set(PROBLEM_SOURCE, [ProblemKind::Disk.problem(&text)]);
     }
 
     /// Appends the records of each change. The journal may rewrite the whole file instead of
@@ -289,7 +303,8 @@ impl JournalWriter {
         write: impl FnOnce(&mut JournalFiles) -> Result<(), FileError> + Send + 'static,
     ) -> Result<(), WriteError> {
         let files = Arc::clone(&self.files);
-        let written = spawn_blocking(move || write(&mut files.lock())).await?;
-        written.map_err(WriteError::File)
+        spawn_blocking(move || write(&mut files.lock())).await??;
+        self.problems.set(PROBLEM_SOURCE, None);
+        Ok(())
     }
 }

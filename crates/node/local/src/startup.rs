@@ -55,8 +55,14 @@ pub fn start_with_storage(
     if let Some((journal_files, content)) = journal {
         let wall_time = clock::since_epoch();
         shared.change(|core, now| core.restore(now, wall_time, content));
-        journal_queue =
-            Some(JournalWriter::start(Arc::clone(&shared), journal_files, metrics, tasks));
+        let problems = api.problems().clone();
+        journal_queue = Some(JournalWriter::start(
+            Arc::clone(&shared),
+            journal_files,
+            problems,
+            metrics,
+            tasks,
+        ));
     }
 
     let runner = Arc::new(CheckRunner::new(RunnerConfig::default()));

@@ -22,6 +22,7 @@ mod failures;
 mod metrics;
 mod outcome;
 mod plan;
+mod problems;
 mod refusals;
 mod schedule;
 mod tokens;
@@ -33,9 +34,10 @@ use std::time::Duration;
 use deferred::{DeferredEntries, log_capacity_event};
 use failures::is_expected_at_startup;
 use outcome::{Rejections, WriteOutcome};
+use problems::RejectedEntries;
 use refusals::{RefusalReport, RefusalRetry};
 
-use herald_api::{Api, MethodError, TokenKind};
+use herald_api::{Api, MethodError, ProblemKind, TokenKind};
 use herald_runtime::clock;
 use herald_runtime::metrics::set_count;
 use herald_runtime::retry::{Backoff, FailureLog};
@@ -52,6 +54,8 @@ pub use schedule::NodeCount;
 
 /// Maximum number of operations per command, which bounds the command's size in the Raft log.
 const MAX_OPERATIONS: usize = 128;
+/// The source of this task's entries in the agent's list of problems.
+const PROBLEM_SOURCE: &str = "sync";
 
 /// The task that syncs local changes to the catalog.
 pub(super) struct Syncer {
@@ -85,6 +89,7 @@ impl Syncer {
         let mut failed_at = None;
         let mut deferred = DeferredEntries::new(&self.config);
         let mut refusals = RefusalRetry::default();
+        let mut rejected = RejectedEntries::default();
         let mut agent_tokens = self.api.access().tokens.subscribe();
         loop {
             tokio::select! {
@@ -106,7 +111,7 @@ impl Syncer {
 
             let is_full_sync =
                 full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
-            match self.sync_round(is_full_sync, &mut deferred, &mut refusals).await {
+            match self.sync_round(is_full_sync, &mut deferred, &mut refusals, &mut rejected).await {
                 Ok(()) => {
                     has_synced = true;
                     log_capacity_event(deferred.finish_round(&self.config));
@@ -123,7 +128,7 @@ impl Syncer {
                     backoff.reset();
                 }
                 Err(error) => {
-                    self.metrics.failures.inc();
+                    self.record_failure(&error);
                     let age = clock::now().saturating_duration_since(started_at);
                     let is_expected = !has_synced && is_expected_at_startup(&error, age);
                     if !is_expected {
@@ -140,6 +145,16 @@ impl Syncer {
                     self.shared.sync_wake.notify_one();
                 }
             }
+        }
+    }
+
+    /// Counts a failed round. It is a problem of this agent only if another has its node name. The
+    /// other causes, such as a missing leader, are the cluster's.
+    fn record_failure(&self, error: &MethodError) {
+        self.metrics.failures.inc();
+        if error.is_name_taken() {
+            let text = format!("the servers refuse all its entries: {error}");
+            self.api.problems().set(PROBLEM_SOURCE, [ProblemKind::Registration.problem(&text)]);
         }
     }
 
@@ -166,6 +181,7 @@ impl Syncer {
         is_full_sync: bool,
         deferred: &mut DeferredEntries,
         refusals: &mut RefusalRetry,
+        rejected: &mut RejectedEntries,
     ) -> Result<(), MethodError> {
         let _round = self.shared.sync_lock.lock().await;
         // A service registration with a higher number than this arrives during the round, and will
@@ -187,6 +203,8 @@ impl Syncer {
             refusals.clear();
         }
         self.publish_refused(&round, rejections.refused_entries);
+        rejected.update(&round.work, is_full_sync, rejections.lasting);
+        self.api.problems().set(PROBLEM_SOURCE, rejected.problems());
 
         self.shared.core().forget_removed_tokens(&round.work);
         // The services that this round has sent no longer count as newly registered, unless they
@@ -344,6 +362,7 @@ impl Syncer {
         }
         self.keep_as_new(operation);
         self.metrics.rejections.inc();
+        rejections.lasting.add(operation, &error, round.is_full_sync);
         if !(error.is_full() || error.is_denied()) {
             tracing::error!("the catalog rejected an entry of this node: {error}");
             rejections.suggests_full_sync = true;

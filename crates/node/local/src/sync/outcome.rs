@@ -2,6 +2,7 @@
 
 use herald_api::MethodError;
 
+use super::problems::RejectedEntries;
 use super::refusals::{RefusalReport, RefusedEntries};
 
 /// The entries that the catalog has rejected in one round.
@@ -9,6 +10,8 @@ use super::refusals::{RefusalReport, RefusedEntries};
 pub(super) struct Rejections {
     /// Whether an entry was rejected for a reason that a full sync might fix.
     pub(super) suggests_full_sync: bool,
+    /// The entries of which operators should know.
+    pub(super) lasting: RejectedEntries,
     /// The entries that lack a permission.
     pub(super) refused_entries: RefusedEntries,
     /// The details for logging and retrying the refused entries; `None` if there is nothing to log.
