@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use herald_acl::{AccessControl, StartError, TokenKind};
-use herald_api::Api;
+use herald_api::{Api, Problem, ProblemKind};
 use herald_config::Config;
 use herald_dns::{Access, Freshness};
 use herald_gossip::tags::{self, Role};
@@ -105,22 +105,32 @@ pub(super) fn restrict_dns(
         }
         while permissions.changed().await.is_ok() {
             let resolved = permissions.borrow_and_update().clone();
+            let mut problem = None;
             let access = match resolved {
                 // The token has not been resolved yet.
                 None => continue,
                 Some(Ok(granted)) => {
                     let visibility = granted.visibility();
                     if visibility.as_ref().is_some_and(hides_all_instances) {
-                        warn_about_empty_dns(&api);
+                        problem = Some(warn_about_empty_dns(&api));
                     }
                     // A `visibility` of `None` means that the token may read everything.
                     Access::new(visibility)
                 }
                 Some(Err(error)) => {
-                    tracing::error!("DNS answers SERVFAIL, because its token (acl.tokens.dns) cannot be resolved: {error}");
+                    let text = format!(
+                        "DNS answers SERVFAIL, because its token (acl.tokens.dns) cannot be \
+                         resolved: {error}"
+                    );
+                    tracing::error!("{text}");
+                    // During an outage of the servers, another token would not help.
+                    if error.is_unknown_token() {
+                        problem = Some(ProblemKind::DnsToken.problem(&text));
+                    }
                     Access::Unavailable
                 }
             };
+            api.problems().set("dns", problem);
             reloader.set_dns_access(access).await;
             // This releases the queries that have waited for the token's permissions.
             freshness.set_access_known();
@@ -133,7 +143,7 @@ fn hides_all_instances(visibility: &Visibility) -> bool {
     !visibility.services.allows_any() || !visibility.nodes.allows_any()
 }
 
-fn warn_about_empty_dns(api: &Api) {
+fn warn_about_empty_dns(api: &Api) -> Problem {
     let has_token = api.access().tokens.get(TokenKind::Dns).is_some();
     let who = if has_token { "its token" } else { "the anonymous token" };
     tracing::warn!(
@@ -142,4 +152,5 @@ fn warn_about_empty_dns(api: &Api) {
          -templated-policy builtin/dns`, and set it as acl.tokens.dns, in a file that no Consul \
          before 1.17 reads"
     );
+    ProblemKind::DnsToken.problem(&format!("DNS finds no service, because {who} may read none"))
 }

@@ -54,6 +54,8 @@ pub(super) fn start(
         let server =
             data_dir::Dependencies { api: api.clone(), reader: reader.clone(), raft: raft.clone() };
         data_dir::start(config.disk, raft_directory.clone(), server, metrics, tasks);
+    } else if let Some(directory) = config.identity.data_dir.clone() {
+        data_dir::start_on_client(directory, api.problems().clone(), tasks);
     }
 
     // Only a server has the history of changes that the activity chart counts.

@@ -217,6 +217,15 @@ pub fn key_pem(key: &KeyPair) -> Result<String, PkiError> {
     Ok(pem("EC PRIVATE KEY", &der))
 }
 
+/// Returns the time from the start of a certificate's validity to its end, or `None` if the
+/// certificate is invalid.
+pub fn lifetime(certificate: &CertificateDer<'_>) -> Option<Duration> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let validity = parsed.validity();
+    let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
+    Some(Duration::from_secs(seconds.try_into().ok()?))
+}
+
 pub(crate) fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
     pem("CERTIFICATE", certificate)
 }

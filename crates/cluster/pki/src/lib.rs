@@ -40,7 +40,7 @@ mod fixtures;
 mod secret;
 mod store;
 
-pub use self::authority::{Authority, ca_params, common_params, generate_key, key_pem};
+pub use self::authority::{Authority, ca_params, common_params, generate_key, key_pem, lifetime};
 pub use self::error::PkiError;
 pub use self::secret::{JoinSecret, Proof, Role, RootKey, SecretError};
 pub use self::store::Store;

@@ -18,8 +18,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use herald_api::Api;
 use herald_api::methods::operator::Backup;
+use herald_api::{Api, ProblemKind};
 use herald_document::keys;
 use herald_runtime::clock::{self, Utc};
 use herald_runtime::fs::{PRIVATE_DIRECTORY, create_dir_all};
@@ -36,6 +36,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long a snapshot waits for a leader before it fails.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The source of this task's entry in the agent's list of problems.
+const PROBLEM_SOURCE: &str = "backups";
 const EXTENSION: &str = ".snap";
 /// The length of a time such as `20270102T030405.678Z`.
 const TIME_LENGTH: usize = 20;
@@ -79,6 +81,7 @@ pub fn start(
             let current = config.borrow_and_update().clone();
             // Report no schedule, until `run` finds one in the current configuration.
             api.set_backup(None);
+            api.problems().set(PROBLEM_SOURCE, None);
             metrics.interval.set(0);
             tokio::select! {
                 () = run(&current, &node, &api, &metrics) => {}
@@ -127,13 +130,14 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
         tokio::time::sleep(delay).await;
         // A server that has just started has no leader yet, which should not count as a failure. If
         // no leader appears in time, `save` fails below.
-        drop(timeout(LEADER_TIMEOUT, wait_for_leader(api)).await);
+        let has_leader = timeout(LEADER_TIMEOUT, wait_for_leader(api)).await.is_ok();
 
         match save(api, directory.clone(), config.retain).await {
             Ok(path) => {
                 tracing::info!("saved snapshot {}", path.display());
                 last_success = Some(clock::since_epoch());
                 last_error.clear();
+                api.problems().set(PROBLEM_SOURCE, None);
             }
             Err(failure) => {
                 metrics.failures.inc();
@@ -141,6 +145,10 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
                     format!("cannot save a snapshot in {}: {failure}", directory.path.display());
                 if error != last_error {
                     tracing::error!("{error}");
+                }
+                // A missing leader is not this server's problem, and has another fix.
+                if has_leader {
+                    api.problems().set(PROBLEM_SOURCE, [ProblemKind::Backup.problem(&error)]);
                 }
                 last_error = error;
             }

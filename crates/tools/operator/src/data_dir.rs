@@ -1,4 +1,4 @@
-//! Monitors the free space of a server's Raft directory, and records the format of its data.
+//! Monitors the free space of an agent's data directory, and records the format of a server's data.
 //!
 //! The file `format` holds the format's number (its *kind*) and the release that introduced it,
 //! such as `34 0.2.0`. The file lets an earlier release, which cannot read the log, name the
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 
-use herald_api::Api;
+use herald_api::{Api, ProblemKind, Problems};
 use herald_document::keys;
 use herald_raft::Raft;
 use herald_runtime::fs::{self, DiskSpace, disk_space};
@@ -32,6 +32,12 @@ const MIB: u64 = 1_024 * 1_024;
 /// The default of the reserve, which is the space that is kept free. A small disk gets less. The
 /// log alone can grow by half of this before it is compacted.
 const DEFAULT_RESERVE_BYTES: u64 = 256 * MIB;
+/// With less free space, a client agent may be unable to rewrite its files. A small disk needs less.
+const CLIENT_MIN_FREE_BYTES: u64 = 16 * MIB;
+/// A client agent writes little, so it polls seldom.
+const CLIENT_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// The source of this module's entry in the agent's list of problems.
+const PROBLEM_SOURCE: &str = "disk space";
 
 keys! {
     /// The limits on a server's use of its disk.
@@ -125,6 +131,10 @@ pub fn start(
                 enforce_reserve(config, space, &api, &metrics);
             }
 
+            let is_full = api.capacity().is_disk_low() || raft.is_disk_full();
+            let text = "new data is rejected, because at most the reserve is left on its disk";
+            api.problems().set(PROBLEM_SOURCE, is_full.then(|| ProblemKind::Disk.problem(text)));
+
             polls_outside = if is_outside_cluster(&raft) { polls_outside + 1 } else { 0 };
             if polls_outside % POLLS_PER_WARNING == POLLS_BEFORE_WARNING {
                 tracing::warn!(
@@ -133,6 +143,21 @@ pub fn start(
                 );
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+}
+
+/// Starts to monitor the free space in the data `directory` of a client agent.
+pub fn start_on_client(directory: PathBuf, problems: Problems, tasks: &Tasks) {
+    tasks.spawn_named("data-dir", async move {
+        loop {
+            let path = directory.clone();
+            if let Ok(space) = blocking(move || disk_space(&path)).await {
+                let is_low = space.free < CLIENT_MIN_FREE_BYTES.min(space.total / 10);
+                let text = "the disk of its data directory is nearly full";
+                problems.set(PROBLEM_SOURCE, is_low.then(|| ProblemKind::Disk.problem(text)));
+            }
+            tokio::time::sleep(CLIENT_POLL_INTERVAL).await;
         }
     });
 }
