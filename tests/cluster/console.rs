@@ -102,9 +102,18 @@ async fn status_reports_the_quorum_and_works_without_a_leader() {
 
 #[tokio::test]
 async fn status_counts_the_servers_before_the_bootstrap() {
+    assert_status_counts_the_servers(&[]).await;
+}
+
+#[tokio::test]
+async fn status_needs_no_token_before_the_bootstrap() {
+    assert_status_counts_the_servers(&[&crate::acl::acl_flag("")]).await;
+}
+
+async fn assert_status_counts_the_servers(flags: &[&str]) {
     let mut cluster = TestCluster::empty();
-    cluster.add(1, &["-bootstrap-expect=3"]);
-    let client = cluster.client("c", 9);
+    cluster.add(1, &[flags, &["-bootstrap-expect=3"]].concat());
+    let client = cluster.client_with("c", 9, flags);
     for agent in [&cluster.servers[0], &client] {
         wait_until(async || agent.get("/v1/status/peers").await.is_ok()).await;
         let expected = "No cluster yet: waiting for 3 servers, 1 here\n";

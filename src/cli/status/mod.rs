@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde::Deserialize as _;
 use serde_json::Value;
+use tokio::time::timeout;
 
 use herald_api::methods::operator::Summary;
 use herald_http_client::{HttpClient, Method, RequestError};
@@ -33,6 +34,8 @@ const WATCH_WAIT: &str = "3s";
 const NON_BLOCKING_INDEX: u64 = 0;
 /// Minimum interval between reads with `-watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for reading the members before the bootstrap.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of TLS mismatches that are listed.
 const MAX_TLS_MISMATCHES: usize = 10;
 /// Exit code if something is degraded.
@@ -86,10 +89,15 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
         return Ok(block_on(watch(&client, options.format))??);
     }
 
-    // Report on security first, because a mismatch of TLS settings can be the reason why the
-    // overview cannot be read.
+    // Report on security before an error, because a mismatch of TLS settings can be its reason.
+    let fetched = block_on(fetch_overview(&client, NON_BLOCKING_INDEX))?;
+    if let Ok(response) = &fetched
+        && response.decode()?.servers.is_empty()
+    {
+        return report_before_bootstrap(&client, response, options.format);
+    }
     let has_mismatches = block_on(report_security(&client))?;
-    let response = block_on(fetch_overview(&client, NON_BLOCKING_INDEX))?.context(READ_FAILED)?;
+    let response = fetched.context(READ_FAILED)?;
     let summary = block_on(servers::fetch(&client))?;
     let overview = response.decode()?;
     print(&render(&response, &overview, summary.as_ref(), options.format));
@@ -101,6 +109,18 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
         Ok(Status::Passing | Status::Warning) => Err(Exit::Code(EXIT_DEGRADED)),
         _ => Err(Exit::Code(EXIT_OUTAGE)),
     }
+}
+
+/// Prints what the servers of a new cluster are waiting for.
+fn report_before_bootstrap(
+    client: &HttpClient,
+    response: &OverviewResponse,
+    format: Format,
+) -> Result<(), Exit> {
+    print(&render(response, &response.decode()?, None, format));
+    // With ACLs, this request would wait for a leader that can resolve its token.
+    block_on(async { drop(timeout(BOOTSTRAP_TIMEOUT, report_security(client)).await) })?;
+    Err(Exit::Code(EXIT_OUTAGE))
 }
 
 /// Prints which servers are missing and how to recover, after a command has failed for lack of a leader.

@@ -99,12 +99,8 @@ async fn overview(get: Get) -> ApiResult<Response> {
 
     // Before bootstrap there is no state, not even a stale one, and a read would wait for a leader.
     if context.consistency == Consistency::Stale && !has_bootstrapped(&get).await? {
-        // No token can exist yet, so the default policy decides. If it is `deny`, `authorize` is
-        // called to produce the refusal.
-        let acl = &app.api.access().config;
-        if acl.enabled && acl.default_policy == herald_acl::DefaultPolicy::Deny {
-            get.authorize(&[herald_acl::Resource::Operator.read("")]).await?;
-        }
+        // No token can be resolved yet, so none is needed. The response only counts the servers,
+        // which `/v1/status/peers` lists for anyone later.
         let overview = Overview::before_bootstrap(datacenter, &pool_members());
         return overview_response(&get, &overview, ReadMeta::NEVER_CONTACTED);
     }
