@@ -50,7 +50,7 @@ const READ_FAILED: &str = "Error reading the status";
 /// if something is degraded, and 3 if there is an outage. An outage means that a service is down,
 /// that there is no leader, or that Raft has stopped on a server. Agents whose TLS settings keep
 /// them from calling a server are listed on standard error, and count as degraded, as do an overdue
-/// backup, a full disk and a server that is unhealthy, is removed or reports a problem. A notice
+/// backup, a server that is unhealthy or removed, and a problem that any agent reports. A notice
 /// that the cluster is open goes there too, but does not change the exit code. With ACLs, the command
 /// needs `operator:read`.
 #[derive(Debug, clap::Parser)]
@@ -261,8 +261,14 @@ fn render(
     if overview.servers.is_empty() {
         return format!("{}\n", escape(&overview.headline));
     }
-    [counts(overview, summary), causes(overview), troubled_services(overview), failovers(overview)]
-        .concat()
+    [
+        counts(overview, summary),
+        problems(overview),
+        causes(overview),
+        troubled_services(overview),
+        failovers(overview),
+    ]
+    .concat()
 }
 
 /// Renders the headline, the counts, and what `summary` says about the servers.
@@ -322,6 +328,25 @@ fn quorum(overview: &Overview<'_>) -> String {
         return text;
     }
     format!("{text}; not alive: {}", not_alive.iter().join(", "))
+}
+
+/// Renders what the agents report about themselves. Neighbours with the same fix share its line.
+fn problems(overview: &Overview<'_>) -> String {
+    let Some(problems) = &overview.problems else {
+        return String::new();
+    };
+    let mut rows = Vec::new();
+    for group in problems.listed.chunk_by(|left, right| left.fix == right.fix) {
+        rows.extend(group.iter().map(|problem| row!["Problem:", problem]));
+        rows.push(row!["Fix:", group[0].fix]);
+    }
+    if problems.omitted > 0 {
+        rows.push(row!["", format!("and {} more of these kinds", problems.omitted)]);
+    }
+    if problems.is_incomplete {
+        rows.push(row!["Note:", "problems may be missing, because a server does not respond"]);
+    }
+    format!("\n{}", table(&rows))
 }
 
 fn causes(overview: &Overview<'_>) -> String {

@@ -57,9 +57,7 @@ fn newest_backup(summary: &Summary) -> Option<ServerBackup<'_>> {
 /// A server is "outside" if the leader's Raft configuration or its own lacks it. A server is "left
 /// out" if it has stood down after a recovery of the cluster.
 pub(super) fn is_degraded(summary: &Summary) -> bool {
-    let needs_attention = |server: &ServerReport| {
-        server.is_disk_low || server.is_outside || !server.problems.is_empty()
-    };
+    let needs_attention = |server: &ServerReport| server.is_disk_low || server.is_outside;
     summary.health.as_ref().is_some_and(|health| !health.is_healthy || !health.left_out.is_empty())
         || summary.servers.iter().any(needs_attention)
         || newest_backup(summary).is_some_and(|newest| newest.backup.is_overdue)
@@ -86,11 +84,6 @@ pub(super) fn rows(summary: &Summary) -> Vec<Vec<String>> {
         }
     };
     list_servers(
-        "Disk full:",
-        &affected(summary, |server| server.is_disk_low),
-        "new data is rejected",
-    );
-    list_servers(
         "Outside:",
         &affected(summary, |server| server.is_outside),
         "not in the Raft configuration, so its data is outdated; the leader's log says why",
@@ -102,10 +95,6 @@ pub(super) fn rows(summary: &Summary) -> Vec<Vec<String>> {
             "not in the Raft configuration since the recovery; its log says how to add it",
         );
         list_servers("Removed:", &health.removed.join(", "), "dead, and no longer a voter");
-    }
-
-    for problem in summary.servers.iter().flat_map(|server| &server.problems) {
-        rows.push(row!["Problem:", format!("{}; {}", problem.text, problem.fix)]);
     }
     rows
 }

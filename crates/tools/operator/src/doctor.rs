@@ -11,8 +11,9 @@ use itertools::Itertools as _;
 use nix::sys::resource::{Resource, getrlimit};
 use serde::{Deserialize, Serialize};
 
-use herald_api::Api;
 use herald_api::methods::operator::{ServerReport, Summary};
+use herald_api::methods::problems::{MAX_CLOCK_OFFSET_MILLIS, ProblemList};
+use herald_api::{Api, ProblemKind};
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::Role;
 use herald_runtime::clock::{self, Utc};
@@ -25,8 +26,6 @@ use crate::blocking;
 const MAX_PINGED: usize = 32;
 /// Maximum number of names in one finding.
 const MAX_NAMES: usize = 5;
-/// Clocks that differ by more than this make the history and the expiry of tokens misleading.
-const MAX_CLOCK_OFFSET_MILLIS: u64 = 1_000;
 /// Below this limit, an agent accepts fewer connections than it does by default.
 const MIN_DESCRIPTORS: u64 = 4_096;
 /// A disk sync (fsync) that takes longer is reported. Every write waits for a sync. So does a Raft
@@ -96,7 +95,11 @@ impl Doctor {
     /// Runs all checks. `context` has the token with which to query the servers.
     pub async fn diagnose(&self, context: &RequestContext) -> Vec<Finding> {
         let _running = self.running.lock().await;
-        let (mut findings, summary) = tokio::join!(self.check_gossip(), self.api.summary(context));
+        let (mut findings, summary, problems) = tokio::join!(
+            self.check_gossip(),
+            self.api.summary(context),
+            self.api.list_problems(context, None)
+        );
         let summary = summary.unwrap_or_default();
 
         let (reached, unreached): (Vec<_>, Vec<_>) =
@@ -108,9 +111,7 @@ impl Doctor {
             findings.push(check_disks(&reached));
             findings.push(check_backups(&reached));
         }
-        for server in reached {
-            findings.extend(check_problems(server));
-        }
+        findings.extend(check_problems(&problems));
 
         findings.extend(check_descriptors());
         if let Some(directory) = self.raft_directory.clone() {
@@ -265,7 +266,7 @@ fn check_clocks(servers: &[&ServerReport]) -> Finding {
     let Some(text) = list(skews) else {
         return Status::Ok.finding(CHECK, "the servers are within a second of this host", "");
     };
-    Status::Warning.finding(CHECK, text, "run an NTP client, such as chrony, on every host")
+    Status::Warning.finding(CHECK, text, ProblemKind::Clock.fix())
 }
 
 fn describe_skew(server: &ServerReport) -> String {
@@ -282,15 +283,32 @@ fn check_disks(servers: &[&ServerReport]) -> Finding {
         return Status::Ok.finding(CHECK, "every server has more than its reserve", "");
     };
     let text = format!("only the reserve is left on {names}, so new data is rejected there");
-    Status::Failure.finding(CHECK, text, "free space on the disk of the data directory")
+    Status::Failure.finding(CHECK, text, ProblemKind::Disk.fix())
 }
 
-/// Returns a finding for each problem that a server reports about itself.
-fn check_problems(server: &ServerReport) -> impl Iterator<Item = Finding> {
-    server
-        .problems
-        .iter()
-        .map(|problem| Status::Warning.finding("Raft", &problem.text, &problem.fix))
+/// Returns a finding for each problem that an agent reports about itself.
+fn check_problems(problems: &ProblemList) -> Vec<Finding> {
+    const CHECK: &str = "agents";
+    if problems.is_clear() {
+        return vec![Status::Ok.finding(CHECK, "no problem is reported", "")];
+    }
+
+    let mut findings = Vec::new();
+    for problem in &problems.listed {
+        // With the other kinds, lookups still get the right answers.
+        let is_failure = problem.is_about_entries() || problem.is(ProblemKind::DnsToken);
+        let status = if is_failure { Status::Failure } else { Status::Warning };
+        findings.push(status.finding(CHECK, problem.to_string(), &problem.fix));
+    }
+    if problems.is_incomplete {
+        let text = "problems may be missing, because a server does not respond";
+        findings.push(Status::Warning.finding(CHECK, text, "run `herald doctor` on the servers"));
+    }
+    if problems.omitted > 0 {
+        let text = format!("{} more problems of these kinds", problems.omitted);
+        findings.push(Status::Warning.finding(CHECK, text, "fix those above, and look again"));
+    }
+    findings
 }
 
 /// Checks the scheduled snapshots. The result is a failure only if the most recent snapshot among
@@ -321,7 +339,7 @@ fn check_backups(servers: &[&ServerReport]) -> Finding {
         None => return Status::Ok.finding(CHECK, last_saved, ""),
     };
     let status = if newest.is_overdue { Status::Failure } else { Status::Warning };
-    status.finding(CHECK, text, "make sure that snapshots.dir is writable and has space")
+    status.finding(CHECK, text, ProblemKind::Backup.fix())
 }
 
 /// Checks this process's use of file descriptors. Returns `None` if their limit cannot be read.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use itertools::Itertools as _;
 
 use herald_api::methods::failover::FailoverRecord;
+use herald_api::methods::problems::ProblemList;
 use herald_api::methods::{can_read_service, health_scopes, read_whole_catalog};
 use herald_api::{MethodError, Permission, Read, Resource, Row, Viewer};
 use herald_gossip::tags;
@@ -37,7 +38,7 @@ const MAX_RECENT_OUTPUT_BYTES: usize = 80;
 // the JSON if it is zero or empty, and `=> time` writes Unix milliseconds as an RFC 3339 time in
 // JSON.
 record! {
-    /// The health of a datacenter. A server computes it from the catalog, except for the first five
+    /// The health of a datacenter. A server computes it from the catalog, except for the first six
     /// fields, which the agent that receives the HTTP request fills in.
     Overview<'a>: Deserialize {
         "Headline" headline: String,
@@ -45,6 +46,8 @@ record! {
         "Leader" leader: String,
         "Voters" voters: VoterCounts,
         "Servers" servers: Vec<Voter>,
+        // What the agents report about themselves. It is missing if that is nothing.
+        "Problems" problems: Option<ProblemList> [rpc_omit_zero] => omit_zero,
         "Services" services: ServiceCounts,
         "Instances" instances: InstanceCounts,
         "Nodes" nodes: NodeCounts,
@@ -276,11 +279,17 @@ impl<'a> Overview<'a> {
             critical(format!("{} down{}", self.down_services(), self.failover_clause()))
         } else if lost_voters > 0 {
             warning(lost_voters, "server", "not alive")
+        } else if let Some(problems) = &self.problems
+            && problems.count() > 0
+        {
+            (Status::Warning, problems_headline(problems))
         } else if self.services.degraded > 0 {
             warning(self.services.degraded, "service", "degraded")
         } else if self.cause_count > 0 {
             // No instance has a fault at this point, so each cause is an unhealthy node.
             warning(self.cause_count, "node", "unhealthy")
+        } else if self.problems.is_some() {
+            (Status::Warning, "No service is down, but a server does not respond".to_owned())
         } else if self.is_empty {
             (Status::Passing, "Nothing is registered yet".to_owned())
         } else {
@@ -323,6 +332,13 @@ impl<'a> Overview<'a> {
             return format!("{last} is");
         }
         format!("{} and {last} are", names.join(", "))
+    }
+}
+
+fn problems_headline(problems: &ProblemList) -> String {
+    match &problems.listed[..] {
+        [only] if problems.omitted == 0 => format!("{} reports a problem", only.node),
+        _ => format!("The agents report {} problems", problems.count()),
     }
 }
 

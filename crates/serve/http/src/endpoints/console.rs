@@ -86,7 +86,8 @@ async fn catalog_overview(get: Get) -> ApiResult<Response> {
 ///
 /// The response lists at most 20 `Causes` and 200 `Troubled` services, worst first. With `stale`,
 /// the request needs no leader and gets an immediate response even before the cluster has
-/// bootstrapped. A blocking query does not wake if only the Raft voters change.
+/// bootstrapped. A blocking query does not wake if only the Raft voters or the agents' `Problems`
+/// change.
 ///
 /// Answer: `Overview`.
 async fn overview(get: Get) -> ApiResult<Response> {
@@ -116,7 +117,11 @@ async fn overview(get: Get) -> ApiResult<Response> {
     let row = encoding.await.map_err(ApiError::from_read)?;
     let mut overview: Overview<'_> = decode(&row).map_err(MethodError::from)?;
 
-    // Failover targets and voters are not part of the replicated state, so they are added here.
+    // Problems, failover targets and voters are not part of the replicated state.
+    let problems = app.api.list_problems(context, None).await;
+    if !problems.is_clear() {
+        overview.problems = Some(problems);
+    }
     app.api.resolve_failover_targets(context, &mut overview.failing_over).await;
     let members = pool_members();
     let voters = console::voters(&app.api, context, &members).await?;

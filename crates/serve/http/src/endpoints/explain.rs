@@ -4,11 +4,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
+use itertools::Itertools as _;
 
-use herald_api::Resource;
 use herald_api::methods::health::ServiceNodes;
+use herald_api::methods::problems::has_label;
 use herald_api::wire::ServiceRequest;
 use herald_api::wire::json::time;
+use herald_api::{ProblemKind, Resource};
 use herald_dns::explain::{Explanation, Question};
 use herald_types::source::SKIPPED_SERVICE;
 use herald_types::{Consistency, RequestContext};
@@ -64,7 +66,8 @@ async fn explain(call: Call) -> ApiResult<Response> {
     // Ignore the caller's `?index` and consistency: the remaining reads must neither block nor need
     // a leader.
     let context = RequestContext { consistency: Consistency::Stale, index: None, ..context };
-    // The notes are optional, so a timeout is ignored.
+    add_problem_notes(&app, &context, &mut explanation).await;
+    // These notes are optional, so a timeout is ignored.
     let skipped = add_skipped_notes(&app, &context, &mut explanation);
     drop(tokio::time::timeout(OPTIONAL_READ_TIMEOUT, skipped).await);
     // `known_servers` is `Some` only on a client agent. On a server, the explanation already has
@@ -116,10 +119,22 @@ async fn add_skipped_notes(app: &App, context: &RequestContext, explanation: &mu
     }
 }
 
-/// Returns whether `wanted` is a label of the DNS name `name`, ignoring case and the label's
-/// leading underscores.
-fn has_label(name: &str, wanted: &str) -> bool {
-    name.split('.').any(|label| label.trim_start_matches('_').eq_ignore_ascii_case(wanted))
+/// Adds notes about the agents whose instances of the explained service are refused, and about this
+/// agent's DNS token.
+async fn add_problem_notes(app: &App, context: &RequestContext, explanation: &mut Explanation) {
+    let refused = app.api.list_problems(context, Some(&explanation.name)).await;
+    let mut own = app.api.problems().list();
+    own.retain(|problem| problem.is(ProblemKind::DnsToken));
+
+    if refused.count() > 0 {
+        explanation.notes.push("an agent has this service, but cannot register it".to_owned());
+    }
+    let problems = || refused.listed.iter().chain(&own);
+    explanation.notes.extend(problems().map(ToString::to_string));
+    explanation.notes.extend(problems().map(|problem| format!("fix: {}", problem.fix)).dedup());
+    if refused.omitted > 0 {
+        explanation.notes.push(format!("{} more agents are refused too", refused.omitted));
+    }
 }
 
 /// Adds to each failing check the time at which it started to fail. The times are fetched from a

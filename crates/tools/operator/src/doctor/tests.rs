@@ -120,13 +120,14 @@ fn servers_with_a_low_disk_are_named() {
 
 #[test]
 fn problem_that_a_server_reports_is_a_warning_with_its_fix() {
-    let mut report = server("s1");
-    report.problems.resize_with(1, Default::default);
-    report.problems[0].text = "stuck".to_owned();
-    report.problems[0].fix = "restart".to_owned();
+    let problem = herald_api::Problem {
+        node: "s1".to_owned(),
+        fix: "restart".to_owned(),
+        ..ProblemKind::Raft.problem("stuck")
+    };
     assert_eq!(
-        check_problems(&report).collect_vec(),
-        [Status::Warning.finding("Raft", "stuck", "restart")]
+        check_problems(&ProblemList { listed: vec![problem], ..ProblemList::default() }),
+        [Status::Warning.finding("agents", "s1: stuck", "restart")]
     );
 }
 

@@ -43,14 +43,6 @@ record! {
         "DiskLow" is_disk_low: bool,
         "Outside" is_outside: bool,
         "Backup" backup: Option<Backup> => omit_zero,
-        "Problems" problems: Vec<ServerProblem> => omit_zero,
-    }
-
-    /// Something that keeps a server from doing its part in the cluster, such as a slow disk, and what
-    /// an operator can do about it. `Text` begins with the server's name.
-    ServerProblem: Deserialize {
-        "Text" text: String,
-        "Fix" fix: String,
     }
 
     /// The scheduled snapshots of a server. `Error` is that of the last attempt. They are `Overdue` if
@@ -101,23 +93,6 @@ impl Lookup for GetReport {
         let status = server.raft.status();
         let backup = server.unreplicated_state::<Mutex<Option<Backup>>>().lock().clone();
         let name = server.membership.as_ref().map_or("", |pools| pools.lan.name());
-        let role = if status.is_leader() { ", the leader" } else { "" };
-
-        let mut problems = Vec::new();
-        for problem in server.raft.problems() {
-            problems.push(ServerProblem {
-                text: format!("{name}{role}: {problem}"),
-                fix: problem.remedy().to_owned(),
-            });
-        }
-        if let Some(reason) = server.replicas().outage_reason() {
-            problems.push(ServerProblem {
-                text: format!("{name}{role}: ACL replication fails: {reason}"),
-                fix: "check acl.tokens.replication and the connection to the primary datacenter"
-                    .to_owned(),
-            });
-        }
-
         ServerReport {
             name: name.to_owned(),
             address: server.config.address.to_string(),
@@ -125,7 +100,6 @@ impl Lookup for GetReport {
             is_disk_low: server.capacity.is_disk_low() || server.raft.is_disk_full(),
             is_outside: !status.servers.iter().any(|peer| peer.id == server.raft.id()),
             backup,
-            problems,
             ..ServerReport::default()
         }
     }

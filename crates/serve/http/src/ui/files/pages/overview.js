@@ -40,8 +40,9 @@ export function overviewPage(visit) {
 }
 
 /** Whether maintenance is all that is wrong. */
-const isPlanned = ({ Voters, Leader, Causes, CauseCount }) =>
+const isPlanned = ({ Voters, Leader, Problems, Causes, CauseCount }) =>
   Leader &&
+  !Problems &&
   Voters.Alive === Voters.All &&
   CauseCount > 0 &&
   Causes.filter((it) => it.Maintenance).length === CauseCount;
@@ -80,7 +81,7 @@ const summary = ({ Voters, Leader, Services, Instances, Nodes }) =>
     " · ",
   );
 
-function body({ Services, Empty, CauseCount, Causes, Troubled, FailingOver, Recent }) {
+function body({ Problems, Services, Empty, CauseCount, Causes, Troubled, FailingOver, Recent }) {
   const more = (listed, all, text) => all > listed && h("p", link("services", "", `${all - listed} more ${text}`));
   const down = Troubled.filter(({ Status }) => Status === "critical");
   // The row of a service that is down has its reason, so a cause is listed only if it adds something.
@@ -97,6 +98,7 @@ function body({ Services, Empty, CauseCount, Causes, Troubled, FailingOver, Rece
   }).filter((it) => it.Instances > 0 || it.Node);
   const hello = curl("agent/service/register", "-X", "PUT", "-d", '{"Name": "hello", "Port": 8080}');
   return [
+    Problems && problemsSection(Problems),
     Empty && section("Register a service", h("p", "This page changes the moment you run:"), h("p", copyable(hello))),
     Services.Down > 0 &&
       section(
@@ -123,6 +125,18 @@ function body({ Services, Empty, CauseCount, Causes, Troubled, FailingOver, Rece
     Recent.length > 0 &&
       section("Just now", rows("changes", Recent.map(changeRow)), h("p", link("history", "", "The whole history"))),
   ];
+}
+
+/** Lists what the agents report about themselves. */
+function problemsSection({ Listed, Omitted, Incomplete }) {
+  const row = ({ Node, Text, Fix }) =>
+    h("li", { key: Node + Text }, h("span", link("nodes", Node), `: ${Text}`), h("span.dim.whole", `Fix: ${Fix}`));
+  return section(
+    `Problems of agents · ${Listed.length + Omitted}`,
+    rows("names", Listed.map(row)),
+    Omitted > 0 && h("p", `and ${grouped(Omitted)} more of these kinds`),
+    Incomplete && h("p", "Problems may be missing, because a server does not respond."),
+  );
 }
 
 /** Returns whether `masked` is `text`, with `…` for its addresses. */
