@@ -9,6 +9,7 @@ mod no_gossip;
 mod objects;
 mod partitions;
 mod ports;
+mod problems;
 mod records;
 mod rollout;
 mod round_trip;

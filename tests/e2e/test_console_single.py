@@ -278,3 +278,13 @@ def test_another_datacenter_and_a_failover_to_it_are_shown(browser):
         expect_text(page, "no route")
         page.get_by_role("link", name="Cluster").click()
         expect_text(page, "Only an agent there has this page")
+
+
+def test_overview_leads_with_the_problem_of_an_agent(browser):
+    agent = seeded.start_alone("failing", "127.0.0.49", '-hcl=snapshots { dir = "/dev/null/<b>" }')
+    eventually("the problem", lambda: "Problems" in agent.get("internal/ui/overview"))
+    with browser.console(agent) as page:
+        visit(page, "", "failing: cannot save a snapshot in /dev/null/<b>")
+        expect_text(page, "failing reports a problem")
+        expect_text(page, "Fix: make sure that snapshots.dir is writable")
+        assert_accessible(page, "the problems")

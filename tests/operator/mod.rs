@@ -6,6 +6,7 @@ mod doctor;
 mod faults;
 mod ghosts;
 mod no_gossip;
+mod problems;
 mod snapshots;
 mod storage;
 
