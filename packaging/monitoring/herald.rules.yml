@@ -94,6 +94,13 @@ groups:
         annotations:
           summary: "The KV store of {{ $labels.job }} uses more than 80% of limits.kv_max_bytes."
 
+      - alert: HeraldAgentProblem
+        expr: max by (job, kind) (herald_agent_problems) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An agent of {{ $labels.job }} reports a problem of the kind {{ $labels.kind }}. Run herald status."
+
       - alert: HeraldSyncFailing
         expr: rate(herald_local_sync_failures_total[5m]) > 0 or herald_local_sync_refused > 0
         for: 10m

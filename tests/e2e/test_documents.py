@@ -9,8 +9,9 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 
-from support import ROOT, WORK, Agent, becomes, eventually, http, needs, pages, run, start
+from support import ROOT, WORK, Agent, becomes, eventually, needs, pages, run, start
 from support.processes import ip
+from support.prometheus import ask_prometheus
 
 pytestmark = [pytest.mark.quick, pytest.mark.concurrent(4)]
 
@@ -18,10 +19,6 @@ PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 PAGES_WITH_ERRORS = {"troubleshooting.md", "migrating.md"}
 MONITORING = ROOT / "packaging/monitoring"
 SELECTOR = re.compile(r"\b(?:herald_\w+|process_\w+|up)\b(?:\{[^}]*\})?")
-
-
-def ask_prometheus(path):
-    return json.loads(http.fetch(f"http://127.0.0.1:9090/api/v1/{path}"))["data"]
 
 
 def query(expression):
@@ -121,6 +118,14 @@ def test_dashboard_has_data_and_alerts_fire_only_on_faults():
     for name in "HeraldNoLeader", "HeraldAgentDown", "HeraldMemberFailed", "HeraldBackupOverdue":
         expect_alert(name)
     eventually("HeraldDnsStale fires", lambda: rcode(leader) and query(alerts["HeraldDnsStale"]))
+
+
+def test_every_alert_is_tested_and_documented():
+    tests = Path(__file__).read_text() + Path(__file__).with_name("test_alerts.py").read_text()
+    page = (ROOT / "docs/production.md").read_text()
+    names = re.findall(r"alert: (\w+)", (MONITORING / "herald.rules.yml").read_text())
+    assert names
+    assert [name for name in names if f'"{name}"' not in tests or f"`{name}`" not in page] == []
 
 
 @needs("bind9-dnsutils", "curl", "openssl")
