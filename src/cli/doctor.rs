@@ -28,9 +28,10 @@ const EXIT_FAILURE: u8 = 3;
 /// Checks what goes wrong in practice, and prints the fix for each fault: the ports between the agent
 /// and the others over UDP and TCP, the number and health of voters, clocks, disk space, the age of the
 /// backup, file descriptors, the time of an fsync, certificates, and whether this host's resolver reaches
-/// herald's domain. Run it on each host.
+/// herald's domain. It also checks the agent's settings against the production checklist, and lists the
+/// problems that agents report. Run it on each host.
 ///
-/// The exit code is 0 if all is well, 1 if the agent cannot be queried, 2 after a warning, and 3 after a
+/// The exit code is 0 if every finding is `ok` or `info`, 1 if the agent cannot be queried, 2 after a warning, and 3 after a
 /// failure. With ACLs, the command needs `operator:read` and `node:read` for all nodes.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {

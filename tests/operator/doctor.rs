@@ -129,6 +129,30 @@ async fn number_and_health_of_voters_are_judged() {
 }
 
 #[tokio::test]
+async fn default_setup_falls_short_of_the_production_checklist() {
+    let open = TestCluster::start(1).await;
+    let server = &open.servers[0];
+    wait_for_finding(server, "cluster", "warning", "it is open").await;
+    wait_for_finding(server, "ACLs", "warning", "without a token").await;
+    wait_for_finding(server, "systemd", "info", "does not supervise").await;
+
+    let address = SocketAddr::from((server.client, 8500));
+    let path = "/v1/agent/metrics?format=prometheus";
+    request(address, "GET", path, &[], "").await;
+    wait_for_finding(server, "monitoring", "info", "has not scraped").await;
+    request(address, "GET", path, &[("X-Prometheus-Scrape-Timeout-Seconds", "10")], "").await;
+    wait_for_finding(server, "monitoring", "ok", "scrapes this agent").await;
+}
+
+#[tokio::test]
+async fn closed_cluster_with_acls_meets_those_items_of_the_production_checklist() {
+    let closed = TestCluster::start_with(1, &["-secure", &acl_flag("")]).await;
+    for text in ["it is closed", "they deny by default"] {
+        wait_for_output(&closed.servers[0], &format!("doctor -token={ROOT}"), text).await;
+    }
+}
+
+#[tokio::test]
 async fn debug_archive_has_no_secrets() {
     const GOSSIP_KEY: &str = "c2l4dGVlbiBieXRlIGtleQ==";
     let cluster =

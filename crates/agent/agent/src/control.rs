@@ -102,7 +102,12 @@ impl Control for AgentControl {
 
     fn diagnose(&self, context: RequestContext) -> DiagnosisFuture {
         let doctor = Arc::clone(&self.doctor);
-        Box::pin(async move { json!(doctor.diagnose(&context).await) })
+        let is_open = self.is_cluster_open();
+        Box::pin(async move { json!(doctor.diagnose(&context, is_open).await) })
+    }
+
+    fn record_scrape(&self) {
+        *self.doctor.scraped_at.lock() = Some(clock::now());
     }
 
     fn activity(&self) -> Value {
@@ -145,9 +150,13 @@ impl AgentControl {
         ])
     }
 
+    fn is_cluster_open(&self) -> bool {
+        self.is_open || has_open_server(&self.peers.members())
+    }
+
     /// Returns whether the cluster is open, and if so how to close it.
     fn security_stats(&self) -> StatsGroup {
-        if self.is_open || has_open_server(&self.peers.members()) {
+        if self.is_cluster_open() {
             return group([("cluster", "open".to_owned()), ("notice", OPEN_NOTICE.to_owned())]);
         }
         group([("cluster", "closed".to_owned())])

@@ -5,14 +5,16 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Mutex, watch};
 
+use herald_acl::DefaultPolicy;
 use herald_api::Api;
 use herald_config::Config;
 use herald_dns as dns;
 use herald_gossip::pool::Pool;
 use herald_operator::activity::{Activity, Counts};
-use herald_operator::doctor::Doctor;
+use herald_operator::doctor::{Doctor, Setup};
 use herald_operator::{backups, data_dir};
 use herald_raft::Raft;
+use herald_runtime::activation::notify;
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
@@ -70,9 +72,22 @@ pub(super) fn start(
         lan: lan.cloned(),
         raft_directory,
         certificates: config.certificates.clone(),
+        setup: setup(config),
+        scraped_at: parking_lot::Mutex::default(),
         running: Mutex::default(),
     };
     Operations { backups, doctor: Arc::new(doctor), activity: Activity::start(totals, tasks) }
+}
+
+fn setup(config: &Config) -> Setup {
+    Setup {
+        denies_by_default: config.acl.enabled && config.acl.default_policy == DefaultPolicy::Deny,
+        http_addresses: config.http.listen.clone(),
+        retry_join: config.gossip.lan.join.retry.clone(),
+        has_watchdog: notify::watchdog_timeout().is_some(),
+        pushes_metrics: config.statsd.address.is_some()
+            || config.statsd.dogstatsd_address.is_some(),
+    }
 }
 
 /// Counts the entries that are added to the history while this server runs.

@@ -93,6 +93,9 @@ pub trait Control: Send + Sync + 'static {
         Box::pin(std::future::ready(serde_json::json!([])))
     }
 
+    /// Records, for the diagnosis, that Prometheus has just scraped the metrics.
+    fn record_scrape(&self) {}
+
     /// Returns the DNS queries and catalog changes in each minute of the last hour, as JSON.
     fn activity(&self) -> serde_json::Value {
         serde_json::json!([])

@@ -1,5 +1,8 @@
 //! Looks for the faults that are common in practice, from the point of view of one agent.
 
+mod checklist;
+mod finding;
+
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
@@ -9,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use itertools::Itertools as _;
 use nix::sys::resource::{Resource, getrlimit};
-use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use herald_api::methods::operator::{ServerReport, Summary};
 use herald_api::methods::problems::{MAX_CLOCK_OFFSET_MILLIS, ProblemList};
@@ -20,6 +23,9 @@ use herald_runtime::clock::{self, Utc};
 use herald_tls::{Protocol, Tls};
 use herald_types::{Member, MemberStatus, RequestContext, Timestamp};
 
+use self::checklist::Observed;
+pub use self::checklist::Setup;
+pub use self::finding::{Finding, Status};
 use crate::blocking;
 
 /// Maximum number of members that are pinged. Servers come first.
@@ -39,43 +45,6 @@ const SECONDS_PER_DAY: i64 = 24 * 3_600;
 /// How long before its expiry a certificate is reported.
 const EXPIRY_WARNING_DAYS: i64 = 14;
 
-/// The result of one check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Finding {
-    /// What was checked, such as `clock`.
-    pub check: String,
-    /// How serious the result is.
-    pub status: Status,
-    /// What was seen.
-    pub text: String,
-    /// What to do about it; empty if nothing is wrong.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub fix: String,
-}
-
-/// How serious a finding is.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
-)]
-#[serde(rename_all = "lowercase")]
-#[strum(serialize_all = "lowercase")]
-pub enum Status {
-    /// Nothing is wrong.
-    Ok,
-    /// Everything works, but is at risk.
-    Warning,
-    /// Something does not work.
-    Failure,
-}
-
-impl Status {
-    /// Creates a finding with this status.
-    pub fn finding(self, check: &str, text: impl Into<String>, fix: impl Into<String>) -> Finding {
-        Finding { check: check.to_owned(), status: self, text: text.into(), fix: fix.into() }
-    }
-}
-
 /// The parts of an agent that the checks look at.
 #[derive(Debug)]
 pub struct Doctor {
@@ -87,13 +56,18 @@ pub struct Doctor {
     pub raft_directory: Option<PathBuf>,
     /// The certificates in use.
     pub certificates: Vec<(Protocol, Tls)>,
+    /// The settings that the production checklist is about.
+    pub setup: Setup,
+    /// When Prometheus last scraped the agent.
+    pub scraped_at: parking_lot::Mutex<Option<Instant>>,
     /// Held during a diagnosis, so that many requests cannot multiply its pings and syncs.
     pub running: tokio::sync::Mutex<()>,
 }
 
 impl Doctor {
-    /// Runs all checks. `context` has the token with which to query the servers.
-    pub async fn diagnose(&self, context: &RequestContext) -> Vec<Finding> {
+    /// Runs all checks. `context` has the token with which to query the servers. `is_open` says
+    /// whether any machine can join the cluster.
+    pub async fn diagnose(&self, context: &RequestContext, is_open: bool) -> Vec<Finding> {
         let _running = self.running.lock().await;
         let (mut findings, summary, problems) = tokio::join!(
             self.check_gossip(),
@@ -125,6 +99,10 @@ impl Doctor {
                 findings.push(check_certificate(*protocol, expiry, now));
             }
         }
+
+        let scrape_age = self.scraped_at.lock().map(|time| time.elapsed());
+        let servers = summary.servers.len();
+        findings.extend(self.setup.check(Observed { is_open, servers, scrape_age }));
         findings
     }
 

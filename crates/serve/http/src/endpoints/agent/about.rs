@@ -23,10 +23,10 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read("/v1/agent/activity", activity)
 }
 
-/// `GET /v1/agent/diagnosis`: Checks ports, clocks, descriptors, the disk, certificates, voters and
-/// backups.
+/// `GET /v1/agent/diagnosis`: Checks ports, clocks, descriptors, the disk, certificates, voters,
+/// backups and the production checklist.
 ///
-/// Each finding has a `Check`, a `Status` (`ok`, `warning` or `failure`), a `Text` and, unless all is
+/// Each finding has a `Check`, a `Status` (`ok`, `info`, `warning` or `failure`), a `Text` and, unless all is
 /// well, a `Fix`. The request pings other agents and syncs a file, which takes a few seconds at most.
 ///
 /// Answer: list of object.

@@ -68,6 +68,10 @@ async fn metrics(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
         let summarize = move || Summary::new(&registry.families(), registry.age());
         return Ok(Json(run_blocking(summarize).await?).into_response());
     }
+    // The console and `herald debug` read this format too, but only scrapers send the header.
+    if headers.contains_key("x-prometheus-scrape-timeout-seconds") {
+        app.control.record_scrape();
+    }
     let render = move || {
         if wants_open_metrics {
             (OPEN_METRICS_TEXT, registry.to_openmetrics())
