@@ -210,7 +210,9 @@ async fn rotation_reaches_every_server_and_keeps_the_members() {
     wait_for_write(&new_client).await;
     drop(new_client);
 
-    // An agent that joined before the rotation remains a member across a restart.
+    // An agent that joined before the rotation remains a member across a restart, even if the file
+    // of its secret is gone.
+    fs::remove_file(old_client.trim_start_matches("-secret=@")).unwrap();
     member.terminate().await;
     member.start();
     wait_for_write(&member).await;

@@ -6,7 +6,7 @@ use herald_pki::{Role, Store};
 use herald_runtime::fs;
 
 use crate::Config;
-use crate::security::{CertificateSource, Security, closed_cluster_store, store};
+use crate::security::{CertificateSource, SecretSetting, Security, closed_cluster_store, store};
 
 /// Chooses the source of the certificate, and adapts the TLS settings of RPC to it.
 pub(crate) fn resolve(config: &mut Config, tree: &Node) -> Result<(), Problem> {
@@ -93,7 +93,14 @@ fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem
     };
 
     let role = config.identity.role();
-    let secret_role = secret.as_ref().map(|secret| secret.proof.role);
+    // This also keeps a server from creating a cluster of its own, for want of the secret.
+    if let Some(SecretSetting::MissingFile(path)) = secret
+        && !store.has_joined(role)
+    {
+        let message = format!("{path} does not exist, and this agent has not joined yet");
+        return Err(tree.problem("join_secret", &message));
+    }
+    let secret_role = config.security.join_secret().map(|secret| secret.proof.role);
     match (secret_role, role) {
         (Some(Role::Client), Role::Server) => {
             reject("the secret is for client agents: a server needs the file server.secret")

@@ -111,7 +111,7 @@ pub use membership::{KeyFileError, resolve_key_argument};
 pub use node_id::NodeIdFileError;
 pub use restart_keys::RestartKeys;
 pub use security::closed_cluster_store;
-pub use security::{CertificateSource, Security};
+pub use security::{CertificateSource, SecretSetting, Security};
 
 /// Parses the rules of ACL policies, which have the syntax of configuration files.
 pub const RULE_PARSER: RuleParser = RuleParser::new(herald_hcl::parse_unmerged);

@@ -1,5 +1,6 @@
 //! The settings of a closed cluster, and the sources of the certificate for RPC.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use herald_document::{Field, keys};
@@ -15,8 +16,9 @@ keys! {
         /// with a secret. Once an agent is in a closed cluster, it needs neither setting any more.
         secure: bool => key("secure"),
         /// `@path` of a file with the join secret of a closed cluster, as named by
-        /// `herald join-secret`, or the secret itself. Default: none.
-        secret: Option<JoinSecret> => key_with("join_secret", |field| Some(join_secret(field))),
+        /// `herald join-secret`, or the secret itself. The file may be deleted once the agent has
+        /// joined. Default: none.
+        secret: Option<SecretSetting> => key_with("join_secret", |field| Some(join_secret(field))),
         /// With `secure`, the certificate of a CA for the new cluster, instead of one that the server creates.
         /// Servers that are given the same CA belong to one cluster, so none of them needs a join secret.
         /// Default: none.
@@ -25,6 +27,25 @@ keys! {
         ca_key_file: Option<PathBuf> => key("secure_ca.key_file"),
         /// Where the certificate for RPC comes from.
         source: CertificateSource,
+    }
+}
+
+/// The value of `join_secret`.
+#[derive(Clone, Debug)]
+pub enum SecretSetting {
+    /// The secret, from the setting itself or from its file.
+    Present(JoinSecret),
+    /// The file with this path does not exist, which is an error unless the agent has joined.
+    MissingFile(String),
+}
+
+impl Security {
+    /// Returns the join secret, if it is set and its file still exists.
+    pub fn join_secret(&self) -> Option<&JoinSecret> {
+        match &self.secret {
+            Some(SecretSetting::Present(secret)) => Some(secret),
+            _ => None,
+        }
     }
 }
 
@@ -61,7 +82,7 @@ pub(crate) fn store(data_dir: &Path, name: &str) -> Store {
     Store::new(data_dir.join(name), pool_file(data_dir, "local", "keyring"))
 }
 
-fn join_secret(field: &mut Field<'_>) -> Option<JoinSecret> {
+fn join_secret(field: &mut Field<'_>) -> Option<SecretSetting> {
     field.non_empty()?.parse("a join secret as a string", read_join_secret)
 }
 
@@ -75,6 +96,12 @@ enum JoinSecretError {
 }
 
 /// Parses a join secret, or reads it from a file for `@path`.
-fn read_join_secret(text: &str) -> Result<JoinSecret, JoinSecretError> {
-    Ok(resolve_key_argument(text)?.parse::<JoinSecret>()?)
+fn read_join_secret(text: &str) -> Result<SecretSetting, JoinSecretError> {
+    match resolve_key_argument(text) {
+        Ok(secret) => Ok(SecretSetting::Present(secret.parse()?)),
+        Err(KeyFileError::Read { path, error }) if error.kind() == io::ErrorKind::NotFound => {
+            Ok(SecretSetting::MissingFile(path))
+        }
+        Err(error) => Err(error.into()),
+    }
 }

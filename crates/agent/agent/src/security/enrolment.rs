@@ -69,7 +69,7 @@ pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
     let CertificateSource::ClosedCluster(store) = &config.security.source else {
         return Ok(false);
     };
-    let secret = config.security.secret.as_ref();
+    let secret = config.security.join_secret();
     let is_new = secret.is_none() && !fs::is_present(store.ca_file());
     if let Some(secret) = secret {
         // `trust` writes the CA file. If that file exists but the agent has not joined, an earlier
@@ -191,7 +191,7 @@ impl Applicant {
         if matches!(security.source, CertificateSource::AutoEncrypt(_)) {
             return self.keep_renewing().await;
         }
-        if let Some(secret) = &security.secret
+        if let Some(secret) = security.join_secret()
             && is_pending(&self.config)
         {
             self.obtain(|| Credential::Proof(secret.proof.clone())).await?;

@@ -108,3 +108,19 @@ fn https_port_needs_no_cert_file_with_auto_encrypt() {
     let warnings = config.warnings.join("\n");
     assert!(!warnings.contains("ports.https"), "{warnings}");
 }
+
+#[test]
+fn file_of_the_secret_may_be_missing_only_once_the_agent_has_joined() {
+    let (member, _) = cluster();
+    let empty = TempDirectory::new();
+    let secret = format!("@{}", empty.0.join("deleted.secret").display());
+
+    let config = read_json(&json!({"data_dir": member.0, "join_secret": secret})).unwrap();
+    assert!(matches!(config.security.source, CertificateSource::ClosedCluster(_)));
+
+    for is_server in [true, false] {
+        let settings = json!({"data_dir": empty.0, "join_secret": secret, "server": is_server});
+        let error = read_json(&settings).unwrap_err().to_string();
+        assert!(error.contains("deleted.secret does not exist"), "{error}");
+    }
+}
