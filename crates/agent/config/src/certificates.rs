@@ -6,6 +6,7 @@ use herald_tls::{Audience, Protocol, Severity, Tls, TlsConfig, TlsError};
 
 use super::Config;
 use super::error::ConfigError;
+use super::security::{CertificateSource, closed_cluster_store};
 
 /// Loads the certificates that `config` needs. `tree` supplies the locations for errors.
 pub(super) fn load(config: &mut Config, tree: &Node) -> Result<(), ConfigError> {
@@ -48,6 +49,7 @@ fn load_rpc(config: &mut Config, tree: &Node) -> Result<(), ConfigError> {
     }
 
     let tls = read(config, tree, Protocol::Rpc, &settings)?;
+    require_cluster_ca(config, tree, &tls)?;
     if config.local.limits.use_agent_tls {
         config.local.limits.agent_tls = Some(tls.clone());
     }
@@ -60,6 +62,30 @@ fn load_rpc(config: &mut Config, tree: &Node) -> Result<(), ConfigError> {
     // Raft connects to other servers with the same TLS settings as RPC.
     config.raft.tls.clone_from(&config.rpc_pool.tls);
     Ok(())
+}
+
+/// Rejects configured CAs with which a member of a closed cluster would trust none of the others.
+fn require_cluster_ca(config: &Config, tree: &Node, tls: &Tls) -> Result<(), ConfigError> {
+    if matches!(config.security.source, CertificateSource::ClosedCluster(_)) {
+        return Ok(());
+    }
+    let Some(store) = config.identity.data_dir.as_deref().map(closed_cluster_store) else {
+        return Ok(());
+    };
+    let Ok(cluster_ca) = store.ca_certificate() else {
+        return Ok(());
+    };
+    if tls.ca_certificates_der().contains(&cluster_ca) {
+        return Ok(());
+    }
+
+    let setting = if config.tls.rpc().ca_file.is_some() { "ca_file" } else { "ca_path" };
+    let message = format!(
+        "lacks {}, so it would cut this agent off from its closed cluster. Settings for HTTPS \
+         belong in tls.https; to change to your own certificates, see docs/closed-cluster.md",
+        store.ca_file().display()
+    );
+    Err(tree.problem(&Protocol::Rpc.setting_as_written(tree, setting), &message).into())
 }
 
 /// Returns whether `settings` names at least one of a certificate and its key.

@@ -167,7 +167,11 @@ impl Store {
         Authority::read(&self.ca_file(), &self.ca_key_file())
     }
 
-    fn ca_certificate(&self) -> Result<CertificateDer<'static>, PkiError> {
+    /// Reads the CA's certificate.
+    ///
+    /// # Errors
+    /// [`PkiError`], also if the agent is in no closed cluster.
+    pub fn ca_certificate(&self) -> Result<CertificateDer<'static>, PkiError> {
         read_pem("certificate", &self.ca_file())
     }
 

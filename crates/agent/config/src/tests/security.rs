@@ -60,6 +60,27 @@ fn member_stays_closed_without_settings_unless_a_ca_is_configured() {
 }
 
 #[test]
+fn member_rejects_cas_for_rpc_that_lack_the_one_of_its_cluster() {
+    let (server, own) = cluster();
+    let (_elsewhere, other) = cluster();
+    let with_ca = |section: &str, file: &std::path::Path| {
+        read_json(&json!({"data_dir": server.0, "tls": {section: {"ca_file": file}}}))
+    };
+
+    let error = with_ca("defaults", &other.ca_file()).unwrap_err().to_string();
+    assert!(
+        error.contains("tls.defaults.ca_file") && error.contains("cut this agent off"),
+        "{error}"
+    );
+    with_ca("https", &other.ca_file()).unwrap();
+
+    let both = server.0.join("both.pem");
+    fs::write(&both, [other, own].map(|store| fs::read(store.ca_file()).unwrap()).concat())
+        .unwrap();
+    with_ca("defaults", &both).unwrap();
+}
+
+#[test]
 fn secret_on_the_command_line_gets_a_warning_and_is_never_shown() {
     let (_server, store) = cluster();
     let empty = TempDirectory::new();
