@@ -87,6 +87,9 @@ pub enum Property {
     /// Holds once the programs have ended.
     #[display("a dead agent without gossip is declared failed")]
     DeadAgentsFail,
+    /// Holds once the programs have ended.
+    #[display("no agent reports a problem")]
+    ProblemsEnd,
 }
 
 /// A property that did not hold.

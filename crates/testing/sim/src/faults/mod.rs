@@ -196,7 +196,7 @@ impl Faults {
                     datacenter.network.set_online(host.machine.ip, true);
                 }
                 Effect::ClockJump(seconds) => host.machine.step_wall_clock(-seconds),
-                Effect::FastClock => host.machine.clock_drift_percent = 0,
+                Effect::FastClock => host.machine.end_drift(),
                 Effect::RareBranches => {
                     let branches = host.machine.replace_rare_branches(None);
                     for (name, taken) in branches.iter().flat_map(RareBranches::counts) {

@@ -66,6 +66,8 @@ pub(crate) struct Machine {
     process: Option<Runtime>,
     /// The drift that has not yet added up to a millisecond, in hundredths of one.
     drift_remainder: u32,
+    /// The time that the wall clock has gained by its drift.
+    drift_gain: Duration,
     /// The time by which the process's clock is behind, because the process has been paused.
     paused_for: Duration,
 }
@@ -112,6 +114,7 @@ impl Machine {
             hardware: Arc::new(hardware),
             process: None,
             drift_remainder: 0,
+            drift_gain: Duration::ZERO,
             paused_for: Duration::ZERO,
         };
         machine.boot();
@@ -176,6 +179,12 @@ impl Machine {
         }
     }
 
+    /// Makes the clocks run at the true rate, and takes back what the wall clock has gained, as NTP does.
+    pub(crate) fn end_drift(&mut self) {
+        self.clock_drift_percent = 0;
+        self.hardware.clocks.lock().since_epoch -= std::mem::take(&mut self.drift_gain);
+    }
+
     /// Sets how long each write to the disk, and other blocking work, takes.
     pub(crate) fn set_blocking_ms(&self, range: RangeInclusive<u64>) {
         *self.hardware.blocking_ms.lock() = range;
@@ -194,6 +203,7 @@ impl Machine {
         // Tokio's timers have a resolution of one millisecond.
         self.drift_remainder += tick_ms * self.clock_drift_percent;
         let elapsed = Duration::from_millis(u64::from(tick_ms + self.drift_remainder / 100));
+        self.drift_gain += Duration::from_millis(u64::from(self.drift_remainder / 100));
         self.drift_remainder %= 100;
 
         let Some(process) = &self.process else {

@@ -11,6 +11,7 @@ mod liveness;
 mod locks;
 mod names;
 pub(crate) mod operator;
+mod problems;
 mod services;
 mod tokens;
 mod watches;
@@ -70,6 +71,7 @@ async fn run_phases(world: &World, shell: &Shell) -> Result<(), Violation> {
     }
 
     sleep(FAULT_PHASE).await;
+    programs.tasks.spawn(problems::count_reports(programs.clone()));
     wait_for_faults(world).await;
     world.note("the faults have ended");
     world.state().phase = Phase::Settling;
@@ -92,6 +94,7 @@ async fn run_phases(world: &World, shell: &Shell) -> Result<(), Violation> {
     world.note("the programs end");
     programs.tasks.stopping().cancel();
     world.eventually(IDLE_LIMIT, || check_idle(world, shell)).await?;
+    problems::check_problems_end(world).await?;
     liveness::check_death_is_detected(world, shell).await
 }
 
