@@ -117,9 +117,9 @@ fn report_before_bootstrap(
     response: &OverviewResponse,
     format: Format,
 ) -> Result<(), Exit> {
-    print(&render(response, &response.decode()?, None, format));
     // With ACLs, this request would wait for a leader that can resolve its token.
     block_on(async { drop(timeout(BOOTSTRAP_TIMEOUT, report_security(client)).await) })?;
+    print(&render(response, &response.decode()?, None, format));
     Err(Exit::Code(EXIT_OUTAGE))
 }
 
