@@ -201,7 +201,16 @@ impl Server {
         self.finish_handshake(admission, protocol_byte, peer)?;
         let identity =
             if tls.is_verified(&tls_stream) { Identity::Verified } else { Identity::Unverified };
-        self.dispatch(protocol_byte, tls_stream, peer, identity).await
+        let revoked = tls.wait_until_revoked(&tls_stream);
+        tokio::select! {
+            // A peer that is locked out already must not be served at all.
+            biased;
+            () = revoked => {
+                self.warn_rejected(peer, "that machine has been locked out");
+                Err(RejectReason::Tls)
+            }
+            result = self.dispatch(protocol_byte, tls_stream, peer, identity) => result,
+        }
     }
 
     /// Serves a request for a certificate. The caller has none yet, so this connection reaches no

@@ -25,6 +25,8 @@ pub struct TlsSettings {
     pub ca_file: Option<PathBuf>,
     /// Directory of CA files, all of which are read. Cannot be combined with `ca_file`.
     pub ca_path: Option<PathBuf>,
+    /// CAs in PEM that are trusted beside the system's. They are ignored with `ca_file` or `ca_path`.
+    pub additional_cas: Option<String>,
     /// PEM file of the certificate (and its chain) to present.
     pub client_cert: Option<PathBuf>,
     /// PEM file of the private key for `client_cert`.
@@ -104,7 +106,17 @@ fn parse_server_name(text: &str) -> Result<ServerName<'static>, TlsError> {
 fn load_roots(settings: &TlsSettings) -> Result<Authorities, TlsError> {
     match (settings.ca_file.as_deref(), settings.ca_path.as_deref()) {
         (Some(_), Some(_)) => Err(TlsError::CaFileAndDirectory),
-        (None, None) => system_roots(),
+        (None, None) => {
+            let Some(pem) = &settings.additional_cas else {
+                return system_roots();
+            };
+            let mut roots = system_roots().unwrap_or_default();
+            for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok)
+            {
+                roots.add(certificate).map_err(|_| TlsError::InvalidAuthority)?;
+            }
+            Ok(roots)
+        }
         (file, directory) => Ok(credentials::load_roots(file, directory)?),
     }
 }

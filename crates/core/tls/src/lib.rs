@@ -36,7 +36,7 @@ pub use self::authorities::Authorities;
 pub use self::client::{TlsClient, TlsSettings};
 pub use self::config::{Audience, FileVersions, TlsConfig};
 pub use self::credentials::CredentialsError;
-pub use self::endpoint::{ClientStream, Renewal, Tls};
+pub use self::endpoint::{ClientStream, Renewal, RevocationCheck, Tls};
 pub use self::error::{TlsError, explain_handshake_error, tls_cause};
 pub use self::flaw::{Flaw, Severity};
 pub use self::provider::{SUPPORTED_KEYS, crypto_provider, load_key};

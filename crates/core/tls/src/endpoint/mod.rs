@@ -41,6 +41,9 @@ use super::trust::Trust;
 
 const NOT_ISSUED: &str = "this agent has not received its certificate yet";
 
+/// Decides whether a verified certificate, in DER, has been revoked.
+pub type RevocationCheck = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
+
 /// Certificates and keys, loaded and checked. Clones share them, also after a renewal.
 #[derive(Clone, derive_more::Debug)]
 pub struct Tls {
@@ -53,6 +56,8 @@ pub struct Tls {
     is_for_enrolment: bool,
     #[debug(skip)]
     agent_roots: Arc<AgentRoots>,
+    #[debug(skip)]
+    revocations: watch::Sender<Option<RevocationCheck>>,
 }
 
 /// The state that is built from the files of a [`TlsConfig`], and replaced as a whole by a renewal.
@@ -171,6 +176,7 @@ impl Tls {
             server_name: name,
             is_for_enrolment: false,
             agent_roots,
+            revocations: watch::Sender::new(None),
         })
     }
 
@@ -254,6 +260,28 @@ impl Tls {
     /// the roots in `pem`, and no longer those of the roots from the previous call.
     pub fn trust_agent_roots(&self, pem: &str) {
         self.agent_roots.replace(pem);
+    }
+
+    /// Replaces the check behind [`Tls::wait_until_revoked`].
+    pub fn set_revocations(&self, check: RevocationCheck) {
+        self.revocations.send_replace(Some(check));
+    }
+
+    /// Waits until the certificate of the client on `stream` is revoked. If it is revoked already,
+    /// the future is ready when it is first polled.
+    pub fn wait_until_revoked<C>(
+        &self,
+        stream: &server::TlsStream<C>,
+    ) -> impl Future<Output = ()> + use<C> {
+        let certificate = peer_chain(stream).first().map_or(Vec::new(), |der| der.to_vec());
+        // Holding a sender keeps the channel open.
+        let sender = self.revocations.clone();
+        async move {
+            let mut checks = sender.subscribe();
+            while !checks.borrow_and_update().as_ref().is_some_and(|check| check(&certificate)) {
+                drop(checks.changed().await);
+            }
+        }
     }
 
     /// Returns a copy for calls to another datacenter, whose server certificates name that
