@@ -47,6 +47,8 @@ pub struct GossipPoolConfig {
     pub keyring: Option<Keyring>,
     /// The file that keyring changes are persisted to, if any.
     pub keyring_file: Option<PathBuf>,
+    /// Whether only `Pool::replace_keyring` changes the keys, and no query of a member does.
+    pub has_managed_keys: bool,
     /// The file that members are persisted to for a restart, if any.
     pub snapshot: Option<PathBuf>,
     /// Whether to rejoin the persisted members after a restart, even if this node had left the
@@ -78,6 +80,7 @@ impl GossipPoolConfig {
             },
             keyring: None,
             keyring_file: None,
+            has_managed_keys: false,
             snapshot: None,
             rejoin_after_leave: false,
             allowed_networks: Vec::new(),

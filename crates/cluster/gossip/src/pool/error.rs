@@ -64,7 +64,7 @@ pub enum JoinFailure {
     /// This agent has no key that decrypts the response.
     #[error(
         "stream with {0}: {1}; the peer has another gossip key: pass -secret with a current join \
-         secret (and no -secure), or set encrypt"
+         secret, or set encrypt"
     )]
     WrongKey(SocketAddr, DropReason),
     /// The response was dropped for another reason.

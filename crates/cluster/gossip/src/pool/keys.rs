@@ -20,6 +20,9 @@ const NO_KEYRING: &str = "No keyring to modify (encryption not enabled)";
 /// The response to a list query when encryption is disabled.
 const EMPTY_KEYRING: &str = "Keyring is empty (encryption not enabled)";
 
+/// The response to a change of keys that members may not change.
+const MANAGED: &str = "in a closed cluster, run `herald rotate gossip-key` on a server instead";
+
 /// The response when the operation queue is full.
 pub(super) const BUSY: &str = "too many key operations at a time";
 
@@ -69,11 +72,16 @@ enum ChangeError {
 pub(super) async fn run_worker(
     shared: Arc<Shared>,
     file: Option<PathBuf>,
+    is_managed: bool,
     mut queue: mpsc::Receiver<QueuedOperation>,
 ) {
     while let Some(QueuedOperation { query, operation }) = queue.recv().await {
         let pool = shared.scope.as_str();
-        let response = perform(&shared.keyring, file.as_ref(), &operation).await;
+        let response = if is_managed {
+            respond_for_managed(shared.keyring.load().as_deref(), &operation)
+        } else {
+            perform(&shared.keyring, file.as_ref(), &operation).await
+        };
         if !response.success {
             let message = &response.message;
             tracing::warn!(pool, "a keyring operation requested by a member failed: {message}");
@@ -82,6 +90,19 @@ pub(super) async fn run_worker(
         }
         let input = Input::RespondToKeyQuery { query, response };
         shared.feed(input).await;
+    }
+}
+
+/// Responds to a query about keys that members may not change.
+fn respond_for_managed(keyring: Option<&Keyring>, operation: &KeyOperation) -> KeyResponse {
+    if *operation != KeyOperation::List {
+        return failure_response(MANAGED);
+    }
+    match keyring {
+        Some(keyring) if keyring.keys().len() == 1 => list_response(keyring),
+        // The query may come from a member that has the old key, and must not learn the new one.
+        Some(_) => failure_response("the gossip key is being replaced"),
+        None => failure_response(EMPTY_KEYRING),
     }
 }
 
@@ -244,5 +265,19 @@ mod tests {
         assert!(!response.success);
         assert!(response.message.starts_with("cannot write the keyring file: "));
         assert_eq!(keyring.load_full(), before);
+    }
+
+    #[test]
+    fn managed_keys_are_never_changed_and_listed_only_if_there_is_one() {
+        let one = Keyring::new(Key::new(&[1; 16]).unwrap());
+        let two = one.install(Key::new(&[2; 16]).unwrap()).unwrap();
+
+        assert_eq!(respond_for_managed(Some(&one), &KeyOperation::List).keys.len(), 1);
+        assert_eq!(
+            respond_for_managed(Some(&two), &KeyOperation::List),
+            failure_response("the gossip key is being replaced")
+        );
+        let install = KeyOperation::Install([3; 16].into());
+        assert_eq!(respond_for_managed(Some(&one), &install), failure_response(MANAGED));
     }
 }

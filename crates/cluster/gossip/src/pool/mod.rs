@@ -42,6 +42,7 @@ pub use retry::{RetryError, retry_join};
 
 use super::admission::Admission;
 use super::coordinate::Coordinate;
+use super::keyring::Keyring;
 use super::serf::{Input, KeyOperation, LamportTime, Outcome, Query, UserEvent};
 use super::snapshot::SnapshotFile;
 use super::swim::{self, FastProbeInput, Reachability};
@@ -171,6 +172,11 @@ impl Pool {
         let query = Query::for_key_operation(&operation, relay_factor);
         let responses = self.call(|reply| Command::Query(query, reply)).await?;
         Ok(keys::build_report(responses?))
+    }
+
+    /// Replaces this member's keys, in a pool with `has_managed_keys`. They are not saved.
+    pub fn replace_keyring(&self, keyring: Keyring) {
+        self.shared.keyring.store(Some(Arc::new(keyring)));
     }
 
     /// Sets one of this node's tags, or removes it if `value` is `None`.

@@ -4,7 +4,7 @@
 //! specific to herald, and Consul agents ignore them. `impl` (`herald/VERSION`) identifies herald
 //! agents. `cmd` is the number of the newest kind of Raft command that a server can apply.
 //! [`RAFT_STOPPED`] marks a server that no longer applies the Raft log, and `tls` holds an
-//! agent's [`TlsMode`]. [`OPEN`] and [`ROTATION`] concern who may join. [`RECOVERY`], [`RECOVERED`]
+//! agent's [`TlsMode`]. [`OPEN`] and [`KEYS_VERSION`] concern who may join. [`RECOVERY`], [`RECOVERED`]
 //! and [`LEFT_OUT`] concern a recovery, in which an operator replaces a cluster's set of servers
 //! with the servers listed in the file `peers.json`.
 //!
@@ -28,8 +28,8 @@ pub const RAFT_STOPPED: &str = "raft_stopped";
 /// operators.
 pub const OPEN: &str = "open";
 
-/// The tag in which a server announces the newest rotation of the join secrets.
-pub const ROTATION: &str = "rotation";
+/// The tag in which a server of a closed cluster announces the version of its keys.
+pub const KEYS_VERSION: &str = "keys";
 
 /// The tag in which a server that found `peers.json` announces where its log ends, as `TERM:INDEX`.
 pub const RECOVERY: &str = "recovery";

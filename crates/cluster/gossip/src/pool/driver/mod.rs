@@ -174,7 +174,12 @@ impl Driver {
         let accepting = inbound::accept(Arc::clone(&shared), sockets.listener, config.max_streams);
         shared.spawn(named("gossip-accept", accepting));
         let (keys, operations) = mpsc::channel(keys::MAX_QUEUED_OPERATIONS);
-        let key_worker = keys::run_worker(Arc::clone(&shared), config.keyring_file, operations);
+        let key_worker = keys::run_worker(
+            Arc::clone(&shared),
+            config.keyring_file,
+            config.has_managed_keys,
+            operations,
+        );
         shared.spawn(named("gossip-keys", key_worker));
         shared.spawn(named("gossip-rejoin", join::rejoin(Arc::clone(&shared), saved_state)));
 
