@@ -8,7 +8,7 @@ use herald_types::NodeName;
 use crate::catalog::NodeEvent;
 use crate::change::{ApplyContext, ApplyError};
 use crate::session::SessionId;
-use crate::{Changes, Operation, Reply, State, StoreError, catalog, cluster, session, txn};
+use crate::{Changes, Operation, Reply, State, StoreError, catalog, cluster, session, trust, txn};
 
 impl State {
     /// Applies one operation and lets the other tables react. `published` is the state that readers
@@ -80,6 +80,9 @@ impl State {
             Operation::Zone(version) => self.zone.publish(version, ctx),
             Operation::Acl(operation) => {
                 self.acl.apply(operation, ctx).map_err(ApplyError::rejected)?;
+            }
+            Operation::Trust(operation) => {
+                trust::apply(&mut self.trust, operation, ctx).map_err(ApplyError::rejected)?;
             }
             Operation::Time(time) => changes.catalog.time = time,
             Operation::Author(accessor) => changes.author = accessor,

@@ -58,6 +58,7 @@ pub mod session;
 pub mod snapshot;
 pub mod stored;
 mod table;
+pub mod trust;
 pub mod txn;
 mod watch;
 mod writer;
@@ -92,7 +93,7 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 ///
 /// Kinds increase and are never reused. The kinds 32, 39 and 41 are retired. After an
 /// upgrade, a new kind is written only once the cluster's [`cluster::Format`] allows it.
-pub const LATEST_KIND: u16 = 43;
+pub const LATEST_KIND: u16 = 44;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, derive_more::Debug, Default)]
@@ -122,6 +123,9 @@ pub struct State {
     pub acl: acl::Acl,
     /// The format, the settings of autopilot, restores, planned restarts, and the CA of client agents.
     pub cluster: cluster::Cluster,
+    /// The keys, join secrets and machines of a closed cluster.
+    #[debug(skip)]
+    pub trust: trust::Trust,
 }
 
 /// A change to one table.
@@ -162,6 +166,9 @@ pub enum Operation {
     /// Changes the cluster's format or settings, or restores a snapshot.
     #[from]
     Cluster(cluster::Operation),
+    /// Changes the keys, a join secret or a machine of a closed cluster.
+    #[from]
+    Trust(trust::Operation),
 }
 
 impl Operation {
@@ -181,6 +188,7 @@ impl Operation {
             Self::Failover(_) => failover::KIND,
             Self::Zone(_) => zone::KIND,
             Self::Acl(_) => acl::KIND,
+            Self::Trust(_) => trust::KIND,
             Self::Author(_) => history::KIND_AUTHOR,
             Self::Cluster(operation) => operation.kind(),
         }
@@ -200,6 +208,7 @@ impl Operation {
                     | history::KIND_AUTHOR
                     | cluster::KIND
                     | cluster::KIND_IMPORT
+                    | trust::KIND
             )
     }
 
@@ -216,6 +225,7 @@ impl Operation {
             Self::Failover(operation) => fields.required(operation),
             Self::Zone(version) => fields.required(version),
             Self::Acl(operation) => fields.required(operation),
+            Self::Trust(operation) => fields.required(operation),
             Self::Author(accessor) => fields.required(accessor),
             Self::Cluster(operation) => fields.required(operation),
             Self::RecordLeader(leader, term) => {
@@ -240,6 +250,7 @@ impl Operation {
             failover::KIND => fields.required().map(Self::Failover),
             zone::KIND => fields.required().map(Self::Zone),
             acl::KIND => fields.required().map(Self::Acl),
+            trust::KIND => fields.required().map(Self::Trust),
             history::KIND_AUTHOR => fields.required().map(Self::Author),
             cluster::KIND
             | cluster::KIND_IMPORT
@@ -399,9 +410,10 @@ impl State {
             zone,
             acl,
             cluster,
+            trust,
         } = self;
-        let standalone_tables: [&dyn AnyTable; 4] =
-            [coordinates, history, failovers, &zone.version];
+        let standalone_tables: [&dyn AnyTable; 5] =
+            [coordinates, history, failovers, trust, &zone.version];
         chain!(
             standalone_tables,
             kv.tables(),
@@ -426,9 +438,10 @@ impl State {
             zone,
             acl,
             cluster,
+            trust,
         } = self;
-        let standalone_tables: [&mut dyn AnyTable; 4] =
-            [coordinates, history, failovers, &mut zone.version];
+        let standalone_tables: [&mut dyn AnyTable; 5] =
+            [coordinates, history, failovers, trust, &mut zone.version];
         let grouped = chain!(
             kv.tables_mut(),
             sessions.tables_mut(),

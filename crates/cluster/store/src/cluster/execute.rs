@@ -47,7 +47,7 @@ pub(crate) fn apply(
                 let reason = "the catalog is no longer empty".to_owned();
                 return Err(ApplyError::rejected(ClusterError::Restore(reason)));
             }
-            *state = restore::restored(state, upload, count, Source::Consul, published)?;
+            *state = restore::restored(state, upload, count, Source::Import, published)?;
             state.restart_change_log();
             changes.is_restore = true;
         }

@@ -139,8 +139,8 @@ impl Operation {
 /// Why an operation was rejected. Sent between servers, so only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ClusterError {
-    /// The settings of autopilot have changed since they were read. Safe to retry.
-    #[error("the autopilot configuration was changed by another request")]
+    /// What a command changes has been changed since it was read. Safe to retry.
+    #[error("the configuration was changed by another request")]
     Conflict,
     /// An operator has removed the instance with this ID.
     #[error("failed inserting service: instance {0:?} {REMOVED_SUFFIX}")]

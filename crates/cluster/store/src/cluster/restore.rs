@@ -1,7 +1,7 @@
 //! Builds the state that a restore leads to.
 //!
 //! Everything comes from the snapshot, except what describes the running cluster: its format, its
-//! history, its removed instances, its zone, its CA of client agents, and the nodes that have an
+//! history, its removed instances, its zone, its CAs and machines, and the nodes that have an
 //! agent, with their services, checks and restarts. To adopt such a node is to copy it from the
 //! running cluster into the restored state. Its agent would register it again anyway, but DNS would
 //! be wrong until then.
@@ -28,6 +28,7 @@ use crate::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration
 use crate::change::{ApplyContext, ApplyError};
 use crate::kv::Entries;
 use crate::table::Table;
+use crate::trust::{self, MACHINE_ID_SUFFIX};
 use crate::{Changes, State, StoreError, snapshot};
 
 /// The highest query index that a restore may lead to.
@@ -38,8 +39,8 @@ const MAX_RESTORED_INDEX: Index = Index(u64::MAX / 4);
 pub(super) enum Source {
     /// A herald cluster has saved it.
     Backup,
-    /// It was converted from Consul's state.
-    Consul,
+    /// It was converted from Consul's state, or is the backup from which new servers start.
+    Import,
 }
 
 impl State {
@@ -51,6 +52,15 @@ impl State {
         let mut state = self.clone();
         state.cluster.staged = Table::default();
         state.cluster.remove_agent_ca_key();
+        state
+    }
+
+    /// Returns this state without the keys of a closed cluster and the tokens of its machines.
+    #[must_use]
+    pub fn without_trust(&self) -> Self {
+        let mut state = Self { trust: Table::default(), ..self.clone() };
+        let ctx = &mut ApplyContext { index: self.latest_index(), changed: &mut Vec::new() };
+        trust::adopt_tokens(&mut state.acl, &Acl::default(), ctx);
         state
     }
 }
@@ -91,20 +101,25 @@ pub(super) fn restored(
     };
     state.cluster.adopt_agent_ca(&current.cluster, ctx);
     state.cluster.restored.put(SINGLE_ROW, index_offset, ctx);
-    if source == Source::Consul {
+    if source == Source::Import {
         // Only the marker's modify index matters, not its value.
         state.cluster.restored.put(IMPORT_MARKER, 0, ctx);
     }
 
     // In a takeover, a cluster that has never had keys or a restore replaces Consul. All readers
     // then have their indexes from Consul, so the keys keep their indexes.
-    let is_takeover = source == Source::Consul
+    let is_takeover = source == Source::Import
         && current.kv.entries.last_change == Index::ZERO
         && current.cluster.restored_at() == Index::ZERO;
     if !is_takeover {
         reindex_keys(&mut state.kv.entries, &current.kv.entries, index);
     }
     state.zone.resume_after(&current.zone, ctx);
+    let is_first_state = source == Source::Import && current.trust.count() == 0;
+    if !is_first_state {
+        state.trust = current.trust.clone();
+        trust::adopt_tokens(&mut state.acl, &current.acl, ctx);
+    }
     state.acl.mark_restored(ctx);
 
     adopt_failovers(&mut state, current, ctx);
@@ -167,6 +182,8 @@ fn shares_tokens(current: &Acl, saved: &Acl) -> bool {
             .map(|row| &row.value.content)
             // Every cluster has the anonymous token.
             .filter(|token| token.is_local == is_local && &*token.id != ANONYMOUS_ID)
+            // Machines bring their tokens to new servers.
+            .filter(|token| !token.id.ends_with(MACHINE_ID_SUFFIX))
             .peekable();
         if tokens.peek().is_none() {
             return true;
