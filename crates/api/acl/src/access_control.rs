@@ -56,6 +56,8 @@ pub struct AccessControl {
     /// Signals that the DNS token or its permissions have changed. Whatever was fetched with that
     /// token is then invalid.
     pub dns_changes: watch::Sender<()>,
+    /// Whether this server of a closed cluster has yet to store its own tokens. Refusals wait for that.
+    pub is_storing_tokens: watch::Sender<bool>,
     /// Counts the refused calls.
     pub denials: Counter,
     /// The permissions of any caller while access is not controlled.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
@@ -72,6 +73,16 @@ pub struct AgentTokens {
     sources: Mutex<Sources>,
     /// `None` without `acl.enable_token_persistence`.
     file: Option<PathBuf>,
+    machine: OnceLock<MachineTokens>,
+}
+
+/// The tokens that an agent has because it has joined a closed cluster.
+#[derive(Debug)]
+pub struct MachineTokens {
+    /// For its node, and for the services in its files.
+    pub agent: TokenSecret,
+    /// For DNS.
+    pub dns: TokenSecret,
 }
 
 /// The tokens that the agent would start with.
@@ -97,6 +108,7 @@ impl AgentTokens {
             in_use: watch::Sender::new(persisted.clone()),
             sources: Mutex::new(Sources { configured: Tokens::default(), persisted }),
             file,
+            machine: OnceLock::new(),
         };
         tokens.reload(config);
         Ok(tokens)
@@ -110,14 +122,24 @@ impl AgentTokens {
         read(path).map(drop)
     }
 
-    /// Returns the token for `kind`, which for most kinds falls back to the default token.
+    /// Sets the tokens of this machine. Call this once, before any token is used.
+    pub fn set_machine_tokens(&self, tokens: MachineTokens) {
+        self.machine.get_or_init(|| tokens);
+    }
+
+    /// Returns the token for `kind`. Most kinds fall back to the machine's, or else to the default
+    /// token.
     pub fn get(&self, kind: TokenKind) -> Option<TokenSecret> {
         let in_use = self.in_use.borrow();
         if let Some(token) = &in_use[kind as usize] {
             return Some(token.clone());
         }
-        match kind {
-            TokenKind::Recovery | TokenKind::Replication => None,
+        match (kind, self.machine.get()) {
+            (TokenKind::Recovery | TokenKind::Replication, _) => None,
+            (TokenKind::Agent | TokenKind::Registration, Some(machine)) => {
+                Some(machine.agent.clone())
+            }
+            (TokenKind::Dns, Some(machine)) => Some(machine.dns.clone()),
             _ => in_use[TokenKind::Default as usize].clone(),
         }
     }
@@ -310,5 +332,19 @@ mod tests {
         fs::create_dir(path).unwrap();
         assert_error(tokens.set(TokenKind::Agent, Some("new".into())), "cannot use the token file");
         assert_eq!(tokens.get(TokenKind::Agent).as_deref(), Some("old"));
+    }
+
+    #[test]
+    fn machine_tokens_serve_only_the_agent_itself_and_yield_to_configured_ones() {
+        let tokens = AgentTokens::default();
+        tokens.set_machine_tokens(MachineTokens { agent: "agent".into(), dns: "dns".into() });
+        assert_eq!(tokens.get(TokenKind::Default), None);
+
+        tokens.set(TokenKind::Default, Some("default".into())).unwrap();
+        tokens.set(TokenKind::Agent, Some("configured".into())).unwrap();
+
+        assert_eq!(tokens.get(TokenKind::Agent).as_deref(), Some("configured"));
+        assert_eq!(tokens.get(TokenKind::Registration).as_deref(), Some("agent"));
+        assert_eq!(tokens.get(TokenKind::Dns).as_deref(), Some("dns"));
     }
 }

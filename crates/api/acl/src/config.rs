@@ -85,6 +85,13 @@ keys! {
     }
 }
 
+impl Config {
+    /// Returns whether a caller needs a token for whatever no rule allows.
+    pub fn denies_by_default(&self) -> bool {
+        self.enabled && self.default_policy == DefaultPolicy::Deny
+    }
+}
+
 /// The decision where no rule applies.
 #[derive(
     Clone,

@@ -35,7 +35,7 @@ pub mod template;
 mod unknown_tokens;
 
 pub use self::access_control::{AccessControl, StartError};
-pub use self::agent_tokens::{AgentTokens, TokenFileError, TokenKind};
+pub use self::agent_tokens::{AgentTokens, MachineTokens, TokenFileError, TokenKind};
 pub use self::audit::{AuditEvent, AuditLog};
 pub use self::config::{Config, DefaultPolicy, DownPolicy, LEGACY_KEYS};
 pub use self::dry_run::{DRY_RUN_REPORT_INTERVAL, DryRun, MAX_RULES_PER_REPORT, suggest_rules};

@@ -28,13 +28,13 @@ pub struct UnknownTemplate {
 /// A name cannot replace the variable of a template.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{template} has an invalid name {}. Only lowercase alphanumeric characters, '-' and '_' are \
-     allowed",
+    "{template} has an invalid name {}. Only {allowed} are allowed",
     quote_truncated(.name)
 )]
 pub struct InvalidVariable {
     template: &'static str,
     name: String,
+    allowed: &'static str,
 }
 
 const VARIABLE: &str = "{{.Name}}";
@@ -63,19 +63,22 @@ service_prefix "" { policy = "read" }
 "#,
 };
 
+/// The rules of a token with which DNS answers for every name.
+pub const DNS: Template = Template {
+    name: "builtin/dns",
+    number: 5,
+    description: "Serves as the DNS token",
+    rules: r#"node_prefix "" { policy = "read" }
+service_prefix "" { policy = "read" }
+query_prefix "" { policy = "read" }
+"#,
+};
+
 /// All templates, with Consul's names and IDs.
 pub const ALL: &[Template] = &[
     SERVICE,
     NODE,
-    Template {
-        name: "builtin/dns",
-        number: 5,
-        description: "Serves as the DNS token",
-        rules: r#"node_prefix "" { policy = "read" }
-service_prefix "" { policy = "read" }
-query_prefix "" { policy = "read" }
-"#,
-    },
+    DNS,
     Template {
         name: "builtin/nomad-server",
         number: 6,
@@ -132,8 +135,15 @@ impl Template {
     /// # Errors
     /// The template needs a name, and this one is invalid.
     pub fn render(&self, name: &str) -> Result<String, InvalidVariable> {
-        if self.needs_name() && !is_valid_name(name) {
-            return Err(InvalidVariable { template: self.name, name: name.to_owned() });
+        // A node is usually named after its host, as in `Web1.example.com`.
+        let is_host_name = self.name == NODE.name;
+        if self.needs_name() && !is_valid_name(name, is_host_name) {
+            let allowed = if is_host_name {
+                "alphanumeric characters, '.', '-' and '_'"
+            } else {
+                "lowercase alphanumeric characters, '-' and '_'"
+            };
+            return Err(InvalidVariable { template: self.name, name: name.to_owned(), allowed });
         }
         Ok(self.rules.replace(VARIABLE, name))
     }
@@ -145,8 +155,12 @@ fn all_names() -> String {
 
 /// Returns whether `name` may replace the variable. The name is inserted into the text of the
 /// rules, so it must not contain quotes or other syntax.
-fn is_valid_name(name: &str) -> bool {
-    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+fn is_valid_name(name: &str, is_host_name: bool) -> bool {
+    let is_allowed = |byte: u8| match byte {
+        b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' => true,
+        b'A'..=b'Z' | b'.' => is_host_name,
+        _ => false,
+    };
     (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
@@ -191,5 +205,11 @@ mod tests {
         for name in ["", "Web", "a b", "a\"", "a.b", &"a".repeat(257)] {
             assert_error(SERVICE.render(name), "builtin/service has an invalid name");
         }
+    }
+
+    #[test]
+    fn node_may_have_a_host_name() {
+        assert!(NODE.render("Web1.example.com").unwrap().starts_with(r#"node "Web1.example.com""#));
+        assert_error(NODE.render("a\""), "builtin/node has an invalid name");
     }
 }
