@@ -421,7 +421,12 @@ impl Server {
         if meta.known_leader {
             let initialized = self.unreplicated_state::<Initialized>();
             // In a new cluster, the token may be the initial management token.
-            drop(timeout(INITIALIZATION_TIMEOUT, initialized.0.wait()).await);
+            let has_first_tokens = async {
+                initialized.0.wait().await;
+                let mut is_storing = self.config.access.is_storing_tokens.subscribe();
+                drop(is_storing.wait_for(|is_storing| !is_storing).await);
+            };
+            drop(timeout(INITIALIZATION_TIMEOUT, has_first_tokens).await);
             let caught_up = self.raft.wait_until_fresh(Consistency::Default);
             drop(timeout(CATCH_UP_TIMEOUT, caught_up).await);
         }

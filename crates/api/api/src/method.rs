@@ -252,6 +252,12 @@ pub trait Write: Sized + Send + Sync + 'static {
     /// Returns the permissions needed to perform the write.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>>;
 
+    /// Returns what the token of a machine needs in addition. A write that `service:write` would
+    /// allow on any node must require `node:write` here, so that no agent acts as another node.
+    fn machine_permissions(&self) -> Vec<Permission<'_>> {
+        Vec::new()
+    }
+
     /// Returns whether only the primary datacenter may perform the write.
     fn needs_primary(&self, _: &State) -> bool {
         false
@@ -295,6 +301,8 @@ pub(super) trait AnyWrite: Sync {
     fn alternative_request(&self, error: &MethodError) -> Option<Vec<u8>>;
     /// See [`Write::required_permissions`].
     fn permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>>;
+    /// See [`Write::machine_permissions`].
+    fn permissions_of_machines(&self) -> Vec<Permission<'_>>;
     /// See [`Write::needs_primary`].
     fn is_for_primary(&self, state: &State) -> bool;
     /// See [`Write::subject`].
@@ -324,6 +332,10 @@ impl<M: Write> AnyWrite for M {
 
     fn permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         self.required_permissions(state)
+    }
+
+    fn permissions_of_machines(&self) -> Vec<Permission<'_>> {
+        self.machine_permissions()
     }
 
     fn is_for_primary(&self, state: &State) -> bool {

@@ -153,6 +153,11 @@ impl Problems {
         Self { node: node.as_str().into(), by_source: watch::Sender::default() }
     }
 
+    /// Returns whether this agent has a problem of `kind`.
+    pub fn has(&self, kind: ProblemKind) -> bool {
+        self.by_source.borrow().values().flatten().any(|problem| problem.is(kind))
+    }
+
     /// Replaces the problems that `source` has found. Each component that calls this has a `source`
     /// of its own, and calls it again once its problems have ended.
     pub fn set(&self, source: &'static str, problems: impl IntoIterator<Item = Problem>) {

@@ -209,6 +209,20 @@ impl Api {
         Ok(())
     }
 
+    /// Applies `operations` atomically. This is for a server's own duties, so it needs no token.
+    ///
+    /// # Errors
+    /// They are rejected or cannot be committed, or this is a client agent. After a timeout, they
+    /// may still have been applied.
+    pub async fn commit(&self, operations: Vec<store::Operation>) -> Result<(), MethodError> {
+        self.server()?.commit(&RequestContext::own(None), operations).await.map(drop)
+    }
+
+    /// Returns whether this agent is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.server().is_ok_and(|server| server.raft.status().is_leader())
+    }
+
     /// Waits until this server has a state from which it can answer stale reads.
     ///
     /// # Errors

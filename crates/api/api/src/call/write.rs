@@ -7,6 +7,7 @@ use itertools::Itertools as _;
 
 use herald_acl::{Permission, Permissions};
 use herald_rpc::BoxFuture;
+use herald_store::trust::MACHINE_ID_SUFFIX;
 use herald_types::RequestContext;
 
 use super::{Api, Route};
@@ -142,7 +143,7 @@ impl Api {
         };
         drop(state);
 
-        match authorized {
+        match authorized.and_then(|permissions| confine_machine(permissions, method)) {
             Ok(permissions) => {
                 let context = with_author(context, &permissions);
                 Ok(Dispatched::Local(server, Cow::Owned(context), audit))
@@ -156,6 +157,17 @@ impl Api {
             }
         }
     }
+}
+
+/// Refuses a machine's token for a write to another node.
+fn confine_machine(
+    permissions: Arc<Permissions>,
+    method: &dyn AnyWrite,
+) -> Result<Arc<Permissions>, MethodError> {
+    if permissions.accessor.as_ref().is_some_and(|id| id.ends_with(MACHINE_ID_SUFFIX)) {
+        permissions.require(&method.permissions_of_machines()).map_err(MethodError::Denied)?;
+    }
+    Ok(permissions)
 }
 
 /// Returns `context` with the caller's accessor ID, taken from `permissions`, as its author.

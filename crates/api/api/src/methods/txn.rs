@@ -127,6 +127,16 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         steps.flat_map(|step| step_permissions(step, state)).collect()
     }
 
+    fn machine_permissions(&self) -> Vec<Permission<'_>> {
+        let mut needed = Vec::new();
+        for step in self.steps.iter().flatten() {
+            if let Step::Catalog(step) = step {
+                needed.push(Resource::Node.write(step.entry.node().as_str()));
+            }
+        }
+        needed
+    }
+
     fn rollback_reason(reply: &Encoded) -> Option<String> {
         let decoded = reply.decode::<TxnReply<'_>>().ok()?;
         let first_error = decoded.errors?.into_iter().next()?;

@@ -82,6 +82,10 @@ impl Write for Bootstrap {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
+        // The management token of `herald init` is about to be stored, and no stranger may be faster.
+        if *server.config.access.is_storing_tokens.borrow() {
+            return Err(herald_raft::FreshnessError::NoLeader.into());
+        }
         // An operator allows a second bootstrap by writing the index of the first into a reset file
         // on the leader, so only the leader can run this method.
         if let Some(reply) =

@@ -79,6 +79,10 @@ impl Write for Register {
         register_permissions(&self.registration, state)
     }
 
+    fn machine_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Node.write(self.registration.node.name.as_str())]
+    }
+
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
         let mut registration = self.registration;
         let mut operations = Vec::new();
@@ -171,6 +175,10 @@ impl Write for Deregister {
 
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         deregister_permissions(&self.target, state)
+    }
+
+    fn machine_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Node.write(self.target.node().as_str())]
     }
 
     fn subject(&self, _: &State) -> String {

@@ -110,6 +110,11 @@ impl Write for Remove {
         }
     }
 
+    fn machine_permissions(&self) -> Vec<Permission<'_>> {
+        // The instance may be on any node.
+        vec![Resource::Node.write_all()]
+    }
+
     fn subject(&self, state: &State) -> String {
         match self.find(state)[..] {
             [instance] => format!("service {} on {}", self.id, instance.node),

@@ -144,7 +144,7 @@ impl Api {
         result
     }
 
-    /// Makes an encoded state that comes from Consul the first state of this cluster.
+    /// Makes an encoded state, from Consul or a backup, the first state of this cluster.
     /// `needed_format` is what [`cluster::Cluster::format_for_import`] returns for it.
     ///
     /// # Errors
@@ -189,7 +189,10 @@ impl Server {
         let index = state.latest_index().max(Index(1));
         let (write_end, read_end) = archive_pipe();
         let blocking_writer = SyncIoBridge::new(write_end);
+        let has_acls = self.config.access.config.enabled;
         let saving = archive::spawn(move || {
+            // Without ACLs, the caller may be any client agent.
+            let state = if has_acls { state } else { Arc::new(state.without_trust()) };
             // Writing fails only if the caller has gone.
             drop(archive::write(&state, term, blocking_writer));
             drop(permit);
