@@ -226,7 +226,8 @@ pub fn lifetime(certificate: &CertificateDer<'_>) -> Option<Duration> {
     Some(Duration::from_secs(seconds.try_into().ok()?))
 }
 
-pub(crate) fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
+/// Encodes a certificate as PEM.
+pub fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
     pem("CERTIFICATE", certificate)
 }
 

@@ -1,7 +1,8 @@
 //! Enrolment: an agent without a certificate asks a server for one.
 //!
 //! The connection goes to the server port, and uses TLS in which only the server has a certificate.
-//! Each side sends one line of JSON.
+//! Each side sends one line of JSON. This module has the messages of `auto_encrypt`, and passes
+//! those of a closed cluster to its [`Registrar`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,6 +13,7 @@ use data_encoding::BASE64;
 use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -23,14 +25,13 @@ use herald_tls::Tls;
 use herald_types::NodeName;
 
 use crate::authority::{Authority, agent_params, certificate_pem};
-use crate::error::{PkiError, read_text};
-use crate::secret::{Proof, Role};
+use crate::error::PkiError;
 use crate::store::Store;
 
 /// Timeout of the whole exchange.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a request, in bytes.
-const MAX_REQUEST_BYTES: u64 = 4_096;
+const MAX_REQUEST_BYTES: u64 = 32_768;
 /// Maximum size of a response, in bytes. It may hold the server's certificate chain.
 const MAX_RESPONSE_BYTES: u64 = 65_536;
 /// Lifetime of a certificate from `auto_encrypt`. It is 30 days. The alert rules warn 14 days
@@ -40,8 +41,6 @@ pub const AUTO_ENCRYPT_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 /// The credential with which an agent requests a certificate.
 #[derive(Clone, derive_more::Debug, Serialize, Deserialize)]
 pub enum Credential {
-    /// The agent has a join secret.
-    Proof(Proof),
     /// The agent uses `auto_encrypt`, with this ACL token or anonymously.
     Token(#[debug(skip)] Option<String>),
 }
@@ -49,8 +48,7 @@ pub enum Credential {
 #[derive(Serialize, Deserialize)]
 struct Request {
     node: String,
-    /// The agent's public key, as a base64 `SubjectPublicKeyInfo`. It is ignored if the agent
-    /// enrols as a server, since a server signs its own certificate.
+    /// The agent's public key, as a base64 `SubjectPublicKeyInfo`.
     public_key: String,
     credential: Credential,
 }
@@ -59,21 +57,13 @@ struct Request {
 enum Response {
     /// A client agent's certificate chain, in PEM.
     Certificate(String),
-    /// For an agent that enrols as a server: the CA's key in PEM, and the oldest generation of join
-    /// secrets that the new server may accept.
-    Authority { key: String, generation: u32 },
-    /// The join secret is not valid, and never will be.
-    Refused(String),
-    /// Any other error.
+    /// Why there is none.
     Failed(String),
 }
 
 /// An agent got no certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolError {
-    /// A verified server rejected the join secret. A retry fails in the same way.
-    #[error("{0}")]
-    Refused(String),
     /// The server could not issue a certificate. A retry may succeed.
     #[error("{0}")]
     Failed(String),
@@ -86,8 +76,7 @@ pub enum EnrolError {
 }
 
 /// Enrols the agent `node` with the server at `address`, and saves the result in `store`. `tls`
-/// verifies that server. A client agent gets its certificate. A server gets the CA's key, for
-/// [`Store::issue_own_certificate`].
+/// verifies that server.
 ///
 /// # Errors
 /// [`EnrolError`].
@@ -115,8 +104,6 @@ pub async fn enrol(
 
     let save = move || match response {
         Response::Certificate(chain) => Ok(store.save_identity(&chain, &key)?),
-        Response::Authority { key, generation } => Ok(store.save_authority(&key, generation)?),
-        Response::Refused(reason) => Err(EnrolError::Refused(reason)),
         Response::Failed(reason) => Err(EnrolError::Failed(reason)),
     };
     spawn_blocking(save).await.map_err(io::Error::from)?
@@ -136,6 +123,12 @@ pub trait Permit: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), Refusal>>;
 }
 
+/// Answers the requests of a closed cluster's machines, which have the field `action`.
+pub trait Registrar: Send + Sync + 'static {
+    /// Returns the response. The peer has not been authenticated.
+    fn respond(&self, request: Value, peer: SocketAddr) -> BoxFuture<'_, Value>;
+}
+
 /// The signing identity and the authorization that a server needs for `auto_encrypt`.
 pub struct Delegation {
     /// The server's own TLS. The server signs with the certificate that this has in use. The files
@@ -149,8 +142,8 @@ pub struct Delegation {
 pub struct Issuer {
     /// The name in the certificates of client agents, such as `client.dc1.consul`.
     pub client_name: String,
-    /// The files of a closed cluster. Without them, join secrets are not accepted.
-    pub store: Option<Store>,
+    /// Set in a closed cluster.
+    pub registrar: Option<Arc<dyn Registrar>>,
     /// Without this, `auto_encrypt` is not accepted.
     pub delegation: Option<Delegation>,
 }
@@ -158,7 +151,7 @@ pub struct Issuer {
 /// Serves enrolment connections.
 struct Handler {
     issuer: Arc<Issuer>,
-    /// Held while a request reads files and signs, so that unauthenticated peers occupy one thread
+    /// Held while a request signs, so that unauthenticated peers occupy one thread
     /// at most.
     signing_lock: Mutex<()>,
     rejection_log: OncePerAddress,
@@ -174,49 +167,9 @@ impl Issuer {
         })
     }
 
-    /// Answers a request. If the request has a token, the caller has already authorized it. Does
-    /// blocking I/O.
-    fn issue(&self, request: &Request) -> Result<Response, PkiError> {
-        match &request.credential {
-            Credential::Proof(proof) => self.issue_for_proof(request, proof),
-            Credential::Token(_) => self.issue_for_token(request),
-        }
-    }
-
-    /// Answers an agent that has a join secret.
-    fn issue_for_proof(&self, request: &Request, proof: &Proof) -> Result<Response, PkiError> {
-        let Some(store) = &self.store else {
-            return Ok(failed("the server has no join secret"));
-        };
-
-        let current_generation = store.generation()?;
-        if !store.root_key()?.is_genuine(proof) {
-            return Ok(Response::Refused("the join secret is not valid".to_owned()));
-        }
-        if proof.generation < current_generation {
-            let reason = "the join secret has been rotated: `herald join-secret` on a server names \
-                          the current one";
-            return Ok(Response::Refused(reason.to_owned()));
-        }
-
-        match proof.role {
-            Role::Server => {
-                let key = read_text(&store.ca_key_file())?;
-                // Send the proof's generation rather than `current_generation`. The proof's is
-                // newer if this server has not learned of a rotation yet.
-                Ok(Response::Authority { key, generation: proof.generation })
-            }
-            Role::Client => {
-                let unlimited_lifetime = None;
-                let certificate = self.sign(request, &store.authority()?, unlimited_lifetime)?;
-                Ok(Response::Certificate(certificate))
-            }
-        }
-    }
-
     /// Answers an agent that uses `auto_encrypt`. The server signs with its own certificate, so the
     /// response has the server's chain after the new certificate.
-    fn issue_for_token(&self, request: &Request) -> Result<Response, PkiError> {
+    fn issue(&self, request: &Request) -> Result<Response, PkiError> {
         let Some(delegation) = &self.delegation else {
             return Ok(failed("the server does not set auto_encrypt.allow_tls"));
         };
@@ -226,21 +179,16 @@ impl Issuer {
 
         // The first certificate of a chain is the server's own.
         let authority = Authority::new(&identity.cert[0], &*identity.key)?;
-        let mut chain = self.sign(request, &authority, Some(AUTO_ENCRYPT_LIFETIME))?;
+        let mut chain = self.sign(request, &authority)?;
         chain.extend(identity.cert.iter().map(certificate_pem));
         Ok(Response::Certificate(chain))
     }
 
     /// Returns a client agent's certificate for the key in `request`, in PEM.
-    fn sign(
-        &self,
-        request: &Request,
-        authority: &Authority,
-        lifetime: Option<Duration>,
-    ) -> Result<String, PkiError> {
+    fn sign(&self, request: &Request, authority: &Authority) -> Result<String, PkiError> {
         // Invalid base64 yields an empty key, which fails to parse below.
         let key_der = BASE64.decode(request.public_key.as_bytes()).unwrap_or_default();
-        let params = agent_params(&request.node, &self.client_name, lifetime)?;
+        let params = agent_params(&request.node, &self.client_name, Some(AUTO_ENCRYPT_LIFETIME))?;
         let public_key = SubjectPublicKeyInfo::from_der(&key_der)?;
         Ok(authority.sign(&params, &public_key)?.pem())
     }
@@ -251,8 +199,8 @@ impl Handler {
         let Ok(node) = request.node.parse::<NodeName>() else {
             return failed("the node name is not valid");
         };
-        if let Credential::Token(token) = &request.credential
-            && let Some(delegation) = &self.issuer.delegation
+        let Credential::Token(token) = &request.credential;
+        if let Some(delegation) = &self.issuer.delegation
             && let Err(reason) = delegation.permit.check(token.as_deref(), &node).await
         {
             return Response::Failed(reason.to_string());
@@ -272,23 +220,24 @@ impl Handler {
         mut connection: Box<dyn IoStream>,
         peer: SocketAddr,
     ) -> io::Result<()> {
-        let request: Request = receive(&mut connection, MAX_REQUEST_BYTES).await?;
+        let message: Value = receive(&mut connection, MAX_REQUEST_BYTES).await?;
+        if let Some(registrar) = &self.issuer.registrar
+            && message.get("action").is_some()
+        {
+            let response = registrar.respond(message, peer).await;
+            return send(&mut connection, &response).await;
+        }
+
+        let request: Request = serde_json::from_value(message).map_err(|_| invalid_message())?;
         let node = request.node.clone();
         let ip = peer.ip();
-        let has_secret = matches!(request.credential, Credential::Proof(_));
 
         let response = self.respond(request).await;
         match &response {
             // Every agent with `auto_encrypt` renews its certificate regularly, so a higher level
             // would flood the log.
-            Response::Certificate(_) if !has_secret => {
-                tracing::debug!("signed for {node:?} at {ip}");
-            }
-            Response::Certificate(_) => {
-                tracing::info!("admitted the client agent {node:?} at {ip}");
-            }
-            Response::Authority { .. } => tracing::info!("admitted the server {node:?} at {ip}"),
-            Response::Refused(reason) | Response::Failed(reason) => {
+            Response::Certificate(_) => tracing::debug!("signed for {node:?} at {ip}"),
+            Response::Failed(reason) => {
                 if self.rejection_log.should_log(ip) {
                     tracing::warn!("issued no certificate to {ip}: {reason}");
                 }
@@ -316,20 +265,32 @@ fn failed(reason: &str) -> Response {
     Response::Failed(reason.to_owned())
 }
 
-async fn send(connection: &mut impl IoStream, message: &impl Serialize) -> io::Result<()> {
+/// The parser's error is left out, because it can quote a secret.
+fn invalid_message() -> io::Error {
+    io::Error::other("invalid enrolment message")
+}
+
+/// Sends one message.
+///
+/// # Errors
+/// The connection has failed.
+pub async fn send(connection: &mut impl IoStream, message: &impl Serialize) -> io::Result<()> {
     let line = serde_json::to_string(message)? + "\n";
     connection.write_all(line.as_bytes()).await?;
     connection.flush().await
 }
 
-async fn receive<T: DeserializeOwned>(
+/// Receives one message.
+///
+/// # Errors
+/// The connection has failed, or the message is invalid or longer than `max_bytes`.
+pub async fn receive<T: DeserializeOwned>(
     connection: &mut impl IoStream,
     max_bytes: u64,
 ) -> io::Result<T> {
     let mut line = Vec::new();
     BufReader::new(connection.take(max_bytes)).read_until(b'\n', &mut line).await?;
-    // The parser's error is left out, because it can quote a secret.
-    serde_json::from_slice(&line).map_err(|_| io::Error::other("invalid enrolment message"))
+    serde_json::from_slice(&line).map_err(|_| invalid_message())
 }
 
 #[cfg(test)]
@@ -340,7 +301,8 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::fixtures::{Agent, assert_error, assert_signed_by, certificates, parse};
+    use crate::fixtures::{Agent, assert_error, assert_signed_by, certificates, parse, subject};
+    use crate::{ClusterCa, Role};
 
     const SERVER_NAME: &str = "server.dc1.consul";
 
@@ -366,8 +328,12 @@ mod tests {
 
     impl Server {
         fn create() -> Self {
-            let agent = Agent::first_server();
-            agent.store.issue_own_certificate("s1", SERVER_NAME).unwrap();
+            let agent = Agent::empty();
+            let ca = ClusterCa::create().unwrap();
+            let key = crate::generate_key().unwrap();
+            let issued = ca.issue(&subject("s1", Role::Server), &key.subject_public_key_info());
+            agent.store.save_identity(&issued.unwrap().rpc, &key).unwrap();
+            agent.store.write(&agent.store.ca_file(), ca.certificate).unwrap();
             let config = TlsConfig {
                 cert_file: Some(agent.store.identity_file()),
                 key_file: Some(agent.store.identity_file()),
@@ -377,13 +343,8 @@ mod tests {
             Self { tls: Tls::load(&config, SERVER_NAME).unwrap(), agent }
         }
 
-        fn proof(&self, role: Role, generation: u32) -> Credential {
-            Credential::Proof(self.agent.store.root_key().unwrap().proof(role, generation))
-        }
-
         fn issuer(&self) -> Issuer {
             Issuer {
-                store: Some(self.agent.store.clone()),
                 delegation: Some(Delegation { tls: self.tls.clone(), permit: Box::new(OwnName) }),
                 ..disabled_issuer()
             }
@@ -423,7 +384,7 @@ mod tests {
 
     /// Returns an issuer that accepts neither join secrets nor tokens.
     fn disabled_issuer() -> Issuer {
-        Issuer { client_name: "client.dc1.consul".to_owned(), store: None, delegation: None }
+        Issuer { client_name: "client.dc1.consul".to_owned(), registrar: None, delegation: None }
     }
 
     fn token(secret: &str) -> Credential {
@@ -432,44 +393,6 @@ mod tests {
 
     fn keyless_request(credential: Credential) -> Request {
         Request { node: "n1".to_owned(), public_key: String::new(), credential }
-    }
-
-    #[tokio::test]
-    async fn client_secret_gets_a_client_certificate_and_not_the_ca_key() {
-        let server = Server::create();
-        let client = server.admit("n1", server.proof(Role::Client, 0)).await.unwrap();
-
-        let chain = certificates(&client.read("agent.pem"));
-        assert_signed_by(&chain[0], &certificates(&server.agent.read("ca.pem"))[0]);
-        let certificate = parse(&chain[0]);
-        let names = certificate.subject_alternative_name().unwrap().unwrap();
-        let expected = x509_parser::extensions::GeneralName::DNSName("client.dc1.consul");
-        assert_eq!(names.value.general_names, [expected]);
-        assert!(!client.store.ca_key_file().exists());
-    }
-
-    #[tokio::test]
-    async fn server_secret_gets_the_ca_key_and_may_be_ahead_of_the_server() {
-        let server = Server::create();
-        // The proof has generation 3, while the server is still at generation 0.
-        let joined = server.admit("s2", server.proof(Role::Server, 3)).await.unwrap();
-        assert_eq!(joined.read("ca-key.pem"), server.agent.read("ca-key.pem"));
-        assert_eq!(joined.store.generation().unwrap(), 3);
-    }
-
-    #[tokio::test]
-    async fn rotated_or_foreign_secret_is_refused_for_good() {
-        let server = Server::create();
-        server.agent.store.advance_to(1).unwrap();
-        // Generation 0 is now too old. The second proof is current, but is of another cluster.
-        for (credential, expected) in [
-            (server.proof(Role::Server, 0), "the join secret has been rotated"),
-            (Server::create().proof(Role::Server, 1), "the join secret is not valid"),
-        ] {
-            let result = server.admit("s2", credential).await;
-            assert!(matches!(result, Err(EnrolError::Refused(_))), "{expected}");
-            assert_error(result, expected);
-        }
     }
 
     #[tokio::test]
@@ -500,20 +423,11 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn no_secret_is_accepted_without_the_generation() {
-        let server = Server::create();
-        std::fs::remove_file(server.agent.store.ca_file().with_file_name("generation")).unwrap();
-        assert_error(server.admit("s2", server.proof(Role::Server, 0)).await, "cannot read");
-    }
-
     #[test]
     fn server_says_what_it_lacks_for_a_credential() {
-        let proof = crate::RootKey::derive(b"one").proof(Role::Client, 0);
         let tls = Tls::load(&TlsConfig::default(), SERVER_NAME).unwrap();
         let delegation = Some(Delegation { tls, permit: Box::new(OwnName) });
         for (issuer, credential, expected) in [
-            (disabled_issuer(), Credential::Proof(proof), "the server has no join secret"),
             (disabled_issuer(), token("n1"), "the server does not set auto_encrypt.allow_tls"),
             (
                 Issuer { delegation, ..disabled_issuer() },
@@ -532,7 +446,7 @@ mod tests {
     #[test]
     fn client_needs_a_public_key() {
         let server = Server::create();
-        let request = keyless_request(server.proof(Role::Client, 0));
+        let request = keyless_request(token("n1"));
         assert_error(server.issuer().issue(&request), "cannot create a certificate");
     }
 

@@ -32,13 +32,17 @@ pub enum PkiError {
         /// What is wrong. It follows the path in the message, as in "ca.pem has expired".
         reason: String,
     },
+    /// The certificate of a CA cannot be reproduced, for signing by another CA.
+    #[error("the CA's subject must have each attribute at most once, and only as plain text")]
+    Subject,
     /// A key or certificate cannot be created.
     #[error("cannot create a certificate: {0}")]
     Create(#[from] rcgen::Error),
 }
 
 impl PkiError {
-    pub(crate) fn content(path: &Path, reason: impl Into<String>) -> Self {
+    /// Creates a [`PkiError::Content`].
+    pub fn content(path: &Path, reason: impl Into<String>) -> Self {
         Self::Content { path: path.to_owned(), reason: reason.into() }
     }
 }

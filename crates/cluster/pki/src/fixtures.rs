@@ -8,6 +8,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use x509_parser::certificate::X509Certificate;
 
+use crate::cluster_ca::{Holder, Role, Subject};
 use crate::store::Store;
 
 /// Asserts that `result` is an error whose text contains `expected`.
@@ -22,6 +23,11 @@ pub(crate) fn assert_error<T>(result: Result<T, impl Display>, expected: &str) {
 /// Returns the certificates in a PEM text.
 pub(crate) fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem.as_bytes()).map(Result::unwrap).collect()
+}
+
+pub(crate) fn subject(node: &str, role: Role) -> Subject {
+    let holder = Holder { node: node.to_owned(), datacenter: "dc1".to_owned(), joined: 7 };
+    Subject { holder, role, domain: "consul.".to_owned(), addresses: Vec::new() }
 }
 
 pub(crate) fn parse(der: &[u8]) -> X509Certificate<'_> {
@@ -47,15 +53,8 @@ impl Agent {
         let name = format!("herald-test-{:016x}", rand::random::<u64>());
         let directory = std::env::temp_dir().join(name);
         fs::create_dir(&directory).unwrap();
-        let store = Store::new(directory.join("pki"), directory.join("keyring"));
+        let store = Store::new(directory.join("pki"));
         Self { directory, store }
-    }
-
-    /// Returns the server that has created a cluster.
-    pub(crate) fn first_server() -> Self {
-        let server = Self::empty();
-        server.store.create_authority().unwrap();
-        server
     }
 
     /// Writes the file `name` beside the store, and returns its path.

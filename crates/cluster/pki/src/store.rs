@@ -2,47 +2,46 @@
 //!
 //! | file | on | content |
 //! |---|---|---|
-//! | `ca.pem` | all agents of a closed cluster | the CA's certificate |
-//! | `agent.pem` | all agents that have joined | the agent's certificate chain and key |
-//! | `https.pem` | agents with `auto_encrypt` | the certificate chain and key for HTTPS |
+//! | `agent.pem` | all agents | the certificate chain and key for RPC |
+//! | `https.pem` | all agents | the certificate chain and key for HTTPS |
 //! | `https-ca.pem` | agents with `auto_encrypt` | the roots that HTTPS clients need |
-//! | `ca-key.pem` | servers | the CA's key |
-//! | `generation` | servers | the number of rotations |
-//! | `client.secret`, `server.secret` | servers | the join secrets, for operators to copy; never read |
+//! | `ca.pem` | agents of a closed cluster | the certificates of the trusted CAs, the current one first |
+//! | `ca-key.pem` | its servers | the current CA's key |
+//!
+//! The trust crate adds files of its own.
 //!
 //! **Invariant**: each file is replaced atomically.
 
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, fchown, lchown};
 use std::path::{Path, PathBuf};
 
-use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rcgen::KeyPair;
+use rustls::pki_types::CertificateDer;
 
 use herald_runtime::fs::{self, File};
-use herald_runtime::keyring::{Key, Keyring};
 
-use crate::authority::{Authority, agent_params, ca_params, certificate_pem, key_pem, read_pem};
-use crate::error::{PkiError, read_text};
-use crate::secret::{JoinSecret, Role, RootKey};
+use crate::authority::{key_pem, read_pem};
+use crate::error::PkiError;
 
 /// The user ID of root.
 const ROOT_UID: u32 = 0;
-/// The generation of a new cluster's join secrets, before any rotation.
-const FIRST_GENERATION: u32 = 0;
 
 /// A directory of issued files. It is created when the first file is written.
 #[derive(Clone, Debug)]
 pub struct Store {
     directory: PathBuf,
-    keyring_file: PathBuf,
 }
 
 impl Store {
-    /// Creates a store for `directory`, without touching the disk. `keyring_file` is where the LAN
-    /// gossip pool saves its keys; that file need not exist.
-    pub fn new(directory: PathBuf, keyring_file: PathBuf) -> Self {
-        Self { directory, keyring_file }
+    /// Creates a store for `directory`, without touching the disk.
+    pub fn new(directory: PathBuf) -> Self {
+        Self { directory }
+    }
+
+    /// Returns the path of the directory.
+    pub fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Returns the path of the CA's certificate.
@@ -60,8 +59,7 @@ impl Store {
         self.directory.join("agent.pem")
     }
 
-    /// Returns the path of the HTTPS certificate and its key. The agent gets that certificate
-    /// through `auto_encrypt`.
+    /// Returns the path of the HTTPS certificate and its key.
     pub fn https_file(&self) -> PathBuf {
         self.directory.join("https.pem")
     }
@@ -73,98 +71,12 @@ impl Store {
     /// [`PkiError`].
     pub fn save_https(&self, chain: &str, key: &KeyPair, roots: &str) -> Result<(), PkiError> {
         self.write(&self.directory.join("https-ca.pem"), roots)?;
-        self.write(&self.https_file(), &format!("{chain}{}", key_pem(key)?))
-    }
-
-    /// Returns the path of a join secret.
-    pub fn secret_file(&self, role: Role) -> PathBuf {
-        self.directory.join(format!("{role}.secret"))
-    }
-
-    fn generation_file(&self) -> PathBuf {
-        self.directory.join("generation")
-    }
-
-    /// Returns whether the agent has joined in this role, so that it needs no secret any more.
-    pub fn has_joined(&self, role: Role) -> bool {
-        match role {
-            Role::Server => fs::is_present(self.ca_file()) && fs::is_present(self.ca_key_file()),
-            Role::Client => fs::is_present(self.identity_file()),
-        }
-    }
-
-    /// Creates the CA of a new cluster.
-    ///
-    /// # Errors
-    /// [`PkiError`].
-    pub fn create_authority(&self) -> Result<(), PkiError> {
-        let key = crate::generate_key()?;
-        let certificate = ca_params(None, None).self_signed(&key)?;
-        self.save_authority(&key_pem(&key)?, FIRST_GENERATION)?;
-        // This file marks the cluster as created, so it comes last.
-        self.write(&self.ca_file(), &certificate.pem())
-    }
-
-    /// Creates a new cluster with an existing CA, whose certificate and key are in two PEM files.
-    ///
-    /// # Errors
-    /// [`PkiError`]. If the files are not a CA with its key, nothing is written.
-    pub fn adopt_authority(
-        &self,
-        certificate_file: &Path,
-        key_file: &Path,
-    ) -> Result<(), PkiError> {
-        // Validate both files before anything is written.
-        Authority::read(certificate_file, key_file)?;
-
-        self.save_authority(&read_text(key_file)?, FIRST_GENERATION)?;
-        let certificate: CertificateDer<'_> = read_pem("certificate", certificate_file)?;
-        self.write(&self.ca_file(), &certificate_pem(&certificate))
-    }
-
-    /// Saves the CA's key and the generation of join secrets. The key alone is not enough to check
-    /// a secret: only the generation shows that a secret has been rotated.
-    pub(crate) fn save_authority(&self, key: &str, generation: u32) -> Result<(), PkiError> {
-        self.write(&self.generation_file(), &format!("{generation}\n"))?;
-        self.write(&self.ca_key_file(), key)
-    }
-
-    /// Saves the CA's certificate from `secret`, so that the agent trusts that cluster.
-    ///
-    /// # Errors
-    /// [`PkiError::Content`] if the agent already belongs to another cluster.
-    pub fn trust(&self, secret: &JoinSecret) -> Result<(), PkiError> {
-        let path = self.ca_file();
-        if !fs::is_present(&path) {
-            return self.write(&path, &certificate_pem(&secret.authority));
-        }
-        if self.ca_certificate()? == secret.authority {
-            return Ok(());
-        }
-        let reason = "belongs to another cluster than the join secret: to move this agent to that \
-                      cluster, start it with an empty data directory";
-        Err(PkiError::content(&path, reason))
-    }
-
-    /// Creates a key for this server, and signs a certificate that names it `server_name`.
-    ///
-    /// # Errors
-    /// [`PkiError`].
-    pub fn issue_own_certificate(&self, node: &str, server_name: &str) -> Result<(), PkiError> {
-        let mut params = agent_params(node, server_name, None)?;
-        params.insert_extended_key_usage(ExtendedKeyUsagePurpose::ServerAuth);
-        let key = crate::generate_key()?;
-        let certificate = self.authority()?.sign(&params, &key)?;
-        self.save_identity(&certificate.pem(), &key)
+        self.write(&self.https_file(), format!("{chain}{}", key_pem(key)?))
     }
 
     /// Saves certificate and key in one file, so that no reader sees only one of them renewed.
     pub(crate) fn save_identity(&self, chain: &str, key: &KeyPair) -> Result<(), PkiError> {
-        self.write(&self.identity_file(), &format!("{chain}{}", key_pem(key)?))
-    }
-
-    pub(crate) fn authority(&self) -> Result<Authority, PkiError> {
-        Authority::read(&self.ca_file(), &self.ca_key_file())
+        self.write(&self.identity_file(), format!("{chain}{}", key_pem(key)?))
     }
 
     /// Reads the CA's certificate.
@@ -175,65 +87,16 @@ impl Store {
         read_pem("certificate", &self.ca_file())
     }
 
-    /// Derives the cluster's keys from the CA's key.
+    /// Replaces the file at `path` atomically, unless it has that content already.
     ///
     /// # Errors
-    /// [`PkiError`].
-    pub fn root_key(&self) -> Result<RootKey, PkiError> {
-        let key: PrivateKeyDer<'_> = read_pem("key", &self.ca_key_file())?;
-        Ok(RootKey::derive(key.secret_der()))
-    }
-
-    /// Returns the primary gossip key, if the agent has saved a valid keyring.
-    pub fn saved_gossip_key(&self) -> Option<Key> {
-        let keyring = Keyring::load(&self.keyring_file).ok()?;
-        Some(keyring.primary().clone())
-    }
-
-    /// Returns the oldest generation of join secrets that is still valid.
-    ///
-    /// # Errors
-    /// The file is missing or invalid. No secret may be accepted then.
-    pub fn generation(&self) -> Result<u32, PkiError> {
-        let path = self.generation_file();
-        let text = read_text(&path)?;
-        text.trim().parse().map_err(|_| PkiError::content(&path, "does not contain a number"))
-    }
-
-    /// Invalidates the join secrets that are older than `generation`, and writes the current ones.
-    /// The saved generation never decreases.
-    ///
-    /// # Errors
-    /// [`PkiError`].
-    pub fn advance_to(&self, generation: u32) -> Result<(), PkiError> {
-        if generation > self.generation()? {
-            self.write(&self.generation_file(), &format!("{generation}\n"))?;
+    /// [`PkiError::Write`]. No temporary file is left.
+    pub fn write(&self, path: &Path, content: impl AsRef<[u8]>) -> Result<(), PkiError> {
+        let content = content.as_ref();
+        if fs::read(path).is_ok_and(|old| old == content) {
+            return Ok(());
         }
-        self.write_secrets()
-    }
-
-    /// Writes the current join secrets. They get the gossip key in use, which `herald keyring` may
-    /// have changed.
-    ///
-    /// # Errors
-    /// [`PkiError`].
-    pub fn write_secrets(&self) -> Result<(), PkiError> {
-        let root = self.root_key()?;
-        let generation = self.generation()?;
-        for role in [Role::Client, Role::Server] {
-            let secret = JoinSecret {
-                proof: root.proof(role, generation),
-                gossip_key: self.saved_gossip_key().unwrap_or_else(|| root.gossip_key()),
-                authority: self.ca_certificate()?,
-            };
-            self.write(&self.secret_file(role), &(secret.reveal() + "\n"))?;
-        }
-        Ok(())
-    }
-
-    /// Replaces the file at `path` atomically. A failure leaves no temporary file.
-    fn write(&self, path: &Path, content: &str) -> Result<(), PkiError> {
-        // The name is random, because the agent and `herald join-secret` may write concurrently.
+        // The name is random, because two processes may write concurrently.
         let temporary = path.with_extension(format!("{:08x}", rand::random::<u32>()));
         if let Err(source) = self.write_and_rename(&temporary, path, content) {
             drop(fs::remove_file(&temporary));
@@ -244,20 +107,21 @@ impl Store {
 
     /// Writes `content` to the new file `temporary`, which only its owner can read, and renames
     /// that to `path`.
-    fn write_and_rename(&self, temporary: &Path, path: &Path, content: &str) -> io::Result<()> {
+    fn write_and_rename(&self, temporary: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.directory, fs::PRIVATE_DIRECTORY)?;
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(temporary)?;
 
-        // Give the file to the owner of the directory, so that the agent's user can still read it
-        // after root has run `herald join-secret`.
-        if let Some(file) = file.as_std() {
-            let owner = self.directory.metadata()?.uid();
-            if file.metadata()?.uid() == ROOT_UID && owner != ROOT_UID {
-                fchown(file, Some(owner), None)?;
-            }
+        // The agent's user must be able to read what root has written with `herald init`.
+        if let Some(file) = file.as_std()
+            && file.metadata()?.uid() == ROOT_UID
+            && let owner = self.directory.join("..").metadata()?
+            && owner.uid() != ROOT_UID
+        {
+            lchown(&self.directory, Some(owner.uid()), Some(owner.gid()))?;
+            fchown(file, Some(owner.uid()), Some(owner.gid()))?;
         }
 
-        file.write_all(content.as_bytes())?;
+        file.write_all(content)?;
         file.sync_all()?;
         fs::rename(temporary, path)?;
         fs::sync_name(path)
@@ -269,47 +133,31 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::fixtures::{Agent, assert_error, assert_signed_by, certificates, parse};
-
-    fn secret(server: &Agent, role: Role) -> JoinSecret {
-        server.read(&format!("{role}.secret")).trim_end().parse().unwrap()
-    }
-
-    fn client_secret_of_a_new_cluster() -> JoinSecret {
-        let server = Agent::first_server();
-        server.store.write_secrets().unwrap();
-        secret(&server, Role::Client)
-    }
+    use crate::fixtures::{Agent, assert_error};
 
     #[test]
     fn only_the_owner_can_read_the_files() {
-        let server = Agent::first_server();
-        let store = &server.store;
-        store.write_secrets().unwrap();
+        let agent = Agent::empty();
+        let store = &agent.store;
+
+        store.write(&store.ca_key_file(), "key").unwrap();
 
         assert_eq!(store.directory.metadata().unwrap().mode() & 0o777, 0o700);
-        let mut names = Vec::new();
-        for entry in store.directory.read_dir().unwrap().map(Result::unwrap) {
-            assert_eq!(entry.metadata().unwrap().mode() & 0o777, 0o600);
-            names.push(entry.file_name());
-        }
-        names.sort();
-        assert_eq!(names, ["ca-key.pem", "ca.pem", "client.secret", "generation", "server.secret"]);
+        assert_eq!(store.ca_key_file().metadata().unwrap().mode() & 0o777, 0o600);
     }
 
     #[test]
     #[ignore = "needs root"]
     fn files_that_root_writes_belong_to_the_owner_of_the_directory() {
-        let server = Agent::first_server();
-        let store = &server.store;
+        let agent = Agent::empty();
+        let store = &agent.store;
         let agent_uid = 12_345;
-        std::os::unix::fs::chown(&store.directory, Some(agent_uid), None).unwrap();
+        lchown(store.directory.parent().unwrap(), Some(agent_uid), None).unwrap();
 
-        store.advance_to(1).unwrap();
+        store.write(&store.ca_file(), "text").unwrap();
 
-        for name in ["generation", "client.secret", "server.secret"] {
-            let owner = store.directory.join(name).metadata().unwrap().uid();
-            assert_eq!(owner, agent_uid, "{name}");
+        for path in [&store.directory, &store.ca_file()] {
+            assert_eq!(path.metadata().unwrap().uid(), agent_uid);
         }
     }
 
@@ -321,101 +169,6 @@ mod tests {
         fs::create_dir_all(store.ca_file()).unwrap();
         assert_error(store.write(&store.ca_file(), "text"), "cannot write");
         assert_eq!(store.directory.read_dir().unwrap().count(), 1);
-    }
-
-    #[test]
-    fn server_has_joined_with_the_ca_and_its_key_and_a_client_with_a_certificate() {
-        let joined =
-            |store: &Store| [Role::Server, Role::Client].map(|role| store.has_joined(role));
-        let agent = Agent::empty();
-        let store = &agent.store;
-        assert_eq!(joined(store), [false, false]);
-
-        store.create_authority().unwrap();
-        assert_eq!(joined(store), [true, false]);
-
-        store.issue_own_certificate("n1", "server.dc1.consul").unwrap();
-        fs::remove_file(store.ca_key_file()).unwrap();
-        assert_eq!(joined(store), [false, true]);
-    }
-
-    #[test]
-    fn own_certificate_is_signed_by_the_ca_for_both_ends_of_a_connection() {
-        let server = Agent::first_server();
-        server.store.issue_own_certificate("n1", "server.dc1.consul").unwrap();
-
-        let chain = certificates(&server.read("agent.pem"));
-        assert_signed_by(&chain[0], &server.store.ca_certificate().unwrap());
-        let certificate = parse(&chain[0]);
-        let usage = certificate.extended_key_usage().unwrap().unwrap().value;
-        assert!(usage.server_auth && usage.client_auth);
-    }
-
-    #[test]
-    fn ca_is_adopted_only_with_its_own_key() {
-        let origin = Agent::first_server();
-        let other = Agent::first_server();
-        let agent = Agent::empty();
-        let ca_file = origin.store.ca_file();
-        let result = agent.store.adopt_authority(&ca_file, &other.store.ca_key_file());
-        assert_error(result, "does not belong to the certificate");
-        assert!(!agent.store.directory.exists());
-
-        agent.store.adopt_authority(&ca_file, &origin.store.ca_key_file()).unwrap();
-        assert_eq!(agent.store.ca_certificate().unwrap(), origin.store.ca_certificate().unwrap());
-        assert_eq!(agent.read("ca-key.pem"), origin.read("ca-key.pem"));
-        assert_eq!(agent.store.generation().unwrap(), 0);
-    }
-
-    #[test]
-    fn agent_trusts_the_secrets_of_one_cluster_only() {
-        let own = client_secret_of_a_new_cluster();
-        let foreign = client_secret_of_a_new_cluster();
-        let agent = Agent::empty();
-
-        agent.store.trust(&own).unwrap();
-        // The same secret is accepted again.
-        agent.store.trust(&own).unwrap();
-
-        assert_error(agent.store.trust(&foreign), "belongs to another cluster");
-        assert_eq!(agent.store.ca_certificate().unwrap(), own.authority);
-    }
-
-    #[test]
-    fn generation_only_advances_and_the_secrets_follow_it() {
-        let server = Agent::first_server();
-        let root = server.store.root_key().unwrap();
-        for (announced, expected) in [(0, 0), (2, 2), (1, 2)] {
-            server.store.advance_to(announced).unwrap();
-            assert_eq!(server.store.generation().unwrap(), expected);
-            for role in [Role::Client, Role::Server] {
-                assert_eq!(secret(&server, role).proof, root.proof(role, expected));
-            }
-        }
-    }
-
-    #[test]
-    fn missing_or_invalid_generation_is_an_error() {
-        assert_error(Agent::empty().store.generation(), "cannot read");
-        let server = Agent::first_server();
-        fs::write(server.store.generation_file(), "-1").unwrap();
-        assert_error(server.store.generation(), "generation does not contain a number");
-    }
-
-    #[test]
-    fn secrets_carry_the_saved_primary_gossip_key_or_else_the_derived_one() {
-        let server = Agent::first_server();
-        server.write("keyring", "invalid");
-        server.store.write_secrets().unwrap();
-        let derived = server.store.root_key().unwrap().gossip_key();
-        assert_eq!(secret(&server, Role::Client).gossip_key, derived);
-
-        // The first key of a keyring is the primary one.
-        let keys: [[u8; 32]; 2] = rand::random();
-        let encoded = keys.map(|key| data_encoding::BASE64.encode(&key));
-        server.write("keyring", &serde_json::to_string(&encoded).unwrap());
-        server.store.write_secrets().unwrap();
-        assert_eq!(secret(&server, Role::Client).gossip_key.as_bytes(), &keys[0][..]);
     }
 
     #[test]

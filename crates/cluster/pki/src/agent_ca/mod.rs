@@ -202,7 +202,7 @@ pub fn join_pem<'a>(texts: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 /// Returns an authority that signs as the certificate in `pem`, if `key` belongs to it.
-fn load_authority(pem: &str, key: &dyn SigningKey) -> Option<Authority> {
+pub(crate) fn load_authority(pem: &str, key: &dyn SigningKey) -> Option<Authority> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
     if key.public_key().as_deref() != Some(certificate.public_key().raw) {

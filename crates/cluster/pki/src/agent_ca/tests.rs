@@ -174,7 +174,11 @@ fn joined_pem_texts_each_end_with_one_newline() {
 
 #[test]
 fn configured_roots_are_those_of_the_ca_file() {
-    let server = Agent::first_server();
+    let server = Agent::empty();
+    server
+        .store
+        .write(&server.store.ca_file(), crate::ClusterCa::create().unwrap().certificate)
+        .unwrap();
     let ca_file = Some(server.store.ca_file());
     let config = herald_tls::TlsConfig { ca_file, ..Default::default() };
     let roots = configured_roots(&Tls::load(&config, "server.dc1.consul").unwrap());
