@@ -4,9 +4,10 @@
 use herald_document::{Node, Problem};
 use herald_pki::{Role, Store};
 use herald_runtime::fs;
+use herald_trust::Files;
 
 use crate::Config;
-use crate::security::{CertificateSource, SecretSetting, Security, closed_cluster_store, store};
+use crate::security::{CertificateSource, SecretSetting, Security, closed_cluster_store};
 
 /// Chooses the source of the certificate, and adapts the TLS settings of RPC to it.
 pub(crate) fn resolve(config: &mut Config, tree: &Node) -> Result<(), Problem> {
@@ -15,6 +16,11 @@ pub(crate) fn resolve(config: &mut Config, tree: &Node) -> Result<(), Problem> {
         config.security.source = CertificateSource::ClosedCluster(store);
     } else if config.tls.requests_certificate {
         use_auto_encrypt(config, tree)?;
+    }
+    if let Some(store) = config.security.source.store()
+        && !config.http.listen_tls.is_empty()
+    {
+        config.tls.use_issued_for_https(store.https_file());
     }
 
     let can_sign = config.identity.server && config.tls.rpc().advertises_tls();
@@ -39,12 +45,9 @@ fn use_auto_encrypt(config: &mut Config, tree: &Node) -> Result<(), Problem> {
         return reject("needs data_dir");
     };
 
-    let store = store(data_dir, "auto-encrypt");
+    let store = Store::new(data_dir.join("auto-encrypt"));
     // The CA stays the configured one (`None`), since only the certificate is issued.
     config.tls.use_issued(store.identity_file(), None);
-    if !config.http.listen_tls.is_empty() {
-        config.tls.use_issued_for_https(store.https_file());
-    }
     config.security.source = CertificateSource::AutoEncrypt(store);
     Ok(())
 }
@@ -67,12 +70,12 @@ fn validate_secure_ca(security: &Security, tree: &Node) -> Result<(), Problem> {
 fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem> {
     validate_secure_ca(&config.security, tree)?;
 
-    let Security { secure, secret, .. } = &config.security;
+    let Security { secure, secret, ca_file, .. } = &config.security;
     let is_requested = *secure || secret.is_some();
     let store = config.identity.data_dir.as_deref().map(closed_cluster_store);
     // An agent that has been in a closed cluster stays in it even without `secure` or a secret, so
     // that a missing flag cannot open the cluster. Only a configured CA overrides that.
-    let is_member = store.as_ref().is_some_and(|store| fs::is_present(store.ca_file()));
+    let is_member = store.as_ref().is_some_and(has_joined);
     let has_configured_ca = config.tls.rpc().has_ca();
     if !is_requested && (has_configured_ca || !is_member) {
         return Ok(None);
@@ -92,26 +95,33 @@ fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem
         return reject("needs data_dir, where the agent keeps its keys");
     };
 
-    let role = config.identity.role();
-    // This also keeps a server from creating a cluster of its own, for want of the secret.
-    if let Some(SecretSetting::MissingFile(path)) = secret
-        && !store.has_joined(role)
-    {
-        let message = format!("{path} does not exist, and this agent has not joined yet");
-        return Err(tree.problem("join_secret", &message));
+    if is_member {
+        return Ok(Some(store));
     }
-    let secret_role = config.security.join_secret().map(|secret| secret.proof.role);
-    match (secret_role, role) {
-        (Some(Role::Client), Role::Server) => {
+
+    let role = config.identity.role();
+    match secret {
+        Some(SecretSetting::MissingFile(path)) => {
+            let message = format!("{path} does not exist, and this agent has not joined yet");
+            Err(tree.problem("join_secret", &message))
+        }
+        Some(SecretSetting::Outdated) => {
+            reject("is from herald 0.2.0: run `herald join-secret create` on a server")
+        }
+        Some(SecretSetting::Present(secret)) if secret.role == role => Ok(Some(store)),
+        Some(_) if role == Role::Server => {
             reject("the secret is for client agents: a server needs the file server.secret")
         }
-        (Some(Role::Server), Role::Client) => {
-            reject("the secret is for servers: a client agent needs the file client.secret")
-        }
-        (Some(_), _) => Ok(Some(store)),
-        // This server is about to create the cluster.
-        (None, Role::Server) if !is_member => Ok(Some(store)),
-        (None, _) if store.has_joined(role) => Ok(Some(store)),
-        (None, _) => reject("this agent has not joined the closed cluster yet: pass -secret @FILE"),
+        Some(_) => reject("the secret is for servers: a client agent needs the file client.secret"),
+        None if role == Role::Server && ca_file.is_some() => Ok(Some(store)),
+        None => reject(
+            "this agent is in no closed cluster: to join one, pass -secret @FILE; to create one, \
+             run `herald init -server`",
+        ),
     }
+}
+
+/// An agent that has joined with herald 0.2.0 has only its certificate.
+fn has_joined(store: &Store) -> bool {
+    Files(store.clone()).has_member() || fs::is_present(store.identity_file())
 }

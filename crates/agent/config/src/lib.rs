@@ -363,6 +363,18 @@ impl Config {
         self.http.sockets = sockets;
     }
 
+    /// Returns what this agent asks of a closed cluster.
+    pub fn application(&self) -> herald_trust::Application {
+        herald_trust::Application {
+            node: self.identity.node.to_string(),
+            datacenter: self.identity.datacenter.to_string(),
+            domain: self.dns_options.domain.clone(),
+            role: self.identity.role(),
+            has_gossip: self.identity.has_gossip,
+            address: self.identity.server_address,
+        }
+    }
+
     /// Returns the name in the certificates of this datacenter's agents with `role`, such as
     /// `server.dc1.consul`. This is Consul's convention.
     pub fn certificate_name(&self, role: herald_pki::Role) -> String {

@@ -2,24 +2,26 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use herald_document::{Field, keys};
-use herald_pki::{JoinSecret, SecretError, Store};
+use herald_pki::Store;
+use herald_trust::{JoinSecret, Member, SecretError};
 
-use super::membership::{KeyFileError, pool_file, resolve_key_argument};
+use super::membership::{KeyFileError, resolve_key_argument};
 
 keys! {
     /// How an agent gets into a closed cluster.
     #[derive(Clone, Debug)]
     pub struct Security {
-        /// Makes a server without `join_secret` create a closed cluster, which agents can join only
-        /// with a secret. Once an agent is in a closed cluster, it needs neither setting any more.
+        /// Keeps the agent from starting unless it is in a closed cluster, or can get into one with
+        /// `join_secret` or `secure_ca`. Only `herald init` creates a new CA.
         secure: bool => key("secure"),
-        /// `@path` of a file with the join secret of a closed cluster, as named by
-        /// `herald join-secret`, or the secret itself. The file may be deleted once the agent has
+        /// `@path` of a file with the join secret of a closed cluster, from
+        /// `herald join-secret create`, or the secret itself. The file may be deleted once the agent has
         /// joined. Default: none.
         secret: Option<SecretSetting> => key_with("join_secret", |field| Some(join_secret(field))),
-        /// With `secure`, the certificate of a CA for the new cluster, instead of one that the server creates.
+        /// With `secure`, the certificate of a CA with which a server starts a closed cluster.
         /// Servers that are given the same CA belong to one cluster, so none of them needs a join secret.
         /// Default: none.
         ca_file: Option<PathBuf> => key("secure_ca.cert_file"),
@@ -27,6 +29,8 @@ keys! {
         ca_key_file: Option<PathBuf> => key("secure_ca.key_file"),
         /// Where the certificate for RPC comes from.
         source: CertificateSource,
+        /// The membership in a closed cluster, which the agent loads when it starts.
+        member: Option<Arc<Member>>,
     }
 }
 
@@ -37,6 +41,8 @@ pub enum SecretSetting {
     Present(JoinSecret),
     /// The file with this path does not exist, which is an error unless the agent has joined.
     MissingFile(String),
+    /// The secret is one of herald 0.2.0, which is also an error unless the agent has joined.
+    Outdated,
 }
 
 impl Security {
@@ -73,13 +79,7 @@ impl CertificateSource {
 
 /// Returns the files of a closed cluster within `data_dir`.
 pub fn closed_cluster_store(data_dir: &Path) -> Store {
-    store(data_dir, "secure")
-}
-
-/// Returns the store of issued certificates in the subdirectory `name` of `data_dir`. The store
-/// reads the gossip key from the keyring file of the LAN pool.
-pub(crate) fn store(data_dir: &Path, name: &str) -> Store {
-    Store::new(data_dir.join(name), pool_file(data_dir, "local", "keyring"))
+    Store::new(data_dir.join("secure"))
 }
 
 fn join_secret(field: &mut Field<'_>) -> Option<SecretSetting> {
@@ -98,6 +98,7 @@ enum JoinSecretError {
 /// Parses a join secret, or reads it from a file for `@path`.
 fn read_join_secret(text: &str) -> Result<SecretSetting, JoinSecretError> {
     match resolve_key_argument(text) {
+        Ok(secret) if secret.starts_with("herald1.") => Ok(SecretSetting::Outdated),
         Ok(secret) => Ok(SecretSetting::Present(secret.parse()?)),
         Err(KeyFileError::Read { path, error }) if error.kind() == io::ErrorKind::NotFound => {
             Ok(SecretSetting::MissingFile(path))

@@ -237,9 +237,9 @@ fn unprotected_cluster(config: &Config) -> Option<String> {
     }
     Some(format!(
         "This server has neither a gossip key nor verify_incoming: any machine that can reach \
-         {} can join the cluster and change it. To close the cluster, start its first server \
-         with -secure, and the other agents with the line that it prints. Consul has no \
-         -secure: while its agents run, or the way back to it must stay open, set encrypt.",
+         {} can join the cluster and change it. To close the cluster, create it with \
+         `herald init`. Consul has no join secrets: while its agents run, \
+         or the way back to it must stay open, set encrypt.",
         lan.advertise.ip()
     ))
 }

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use herald_pki::{Role, Store};
+use herald_pki::{ClusterCa, Role, Store};
+use herald_trust::{Files, Keys, Member};
 
 use super::*;
 
@@ -10,9 +11,18 @@ use super::*;
 fn cluster() -> (TempDirectory, Store) {
     let directory = TempDirectory::new();
     let store = closed_cluster_store(&directory.0);
-    store.create_authority().unwrap();
-    store.write_secrets().unwrap();
+    let keys = Keys::new(ClusterCa::create().unwrap(), "dc1", None);
+    let member =
+        Member::found(read(r#"{"node_name": "s1"}"#).unwrap().application(), keys).unwrap();
+    Files(store.clone()).save(&member).unwrap();
+    for role in [Role::Client, Role::Server] {
+        store.write(&secret_file(&store, role), member.new_join_secret(role).reveal()).unwrap();
+    }
     (directory, store)
+}
+
+fn secret_file(store: &Store, role: Role) -> std::path::PathBuf {
+    Files(store.clone()).secret_file(role)
 }
 
 fn read_json(settings: &Value) -> Result<Config, LoadError> {
@@ -22,12 +32,13 @@ fn read_json(settings: &Value) -> Result<Config, LoadError> {
 #[test]
 fn conflicting_settings_are_rejected_and_create_no_file() {
     let (_server, store) = cluster();
-    let secret = |role| format!("@{}", store.secret_file(role).display());
+    let secret = |role| format!("@{}", secret_file(&store, role).display());
     let empty = TempDirectory::new();
     let ca = store.ca_file();
     for (mut settings, expected) in [
         (json!({"secure": true, "data_dir": null}), "needs data_dir"),
         (json!({"secure": true, "ca_file": ca}), "conflicts with ca_file"),
+        (json!({"secure": true}), "run `herald init -server`"),
         (json!({"secure": true, "server": false}), "pass -secret @FILE"),
         (json!({"join_secret": secret(Role::Client)}), "a server needs the file server.secret"),
         (
@@ -46,7 +57,7 @@ fn conflicting_settings_are_rejected_and_create_no_file() {
     }
 
     // A valid configuration creates no file either.
-    read_json(&json!({"secure": true, "data_dir": empty.0})).unwrap();
+    read_json(&json!({"join_secret": secret(Role::Server), "data_dir": empty.0})).unwrap();
     assert_eq!(fs::read_dir(&empty.0).unwrap().count(), 0);
 }
 
@@ -84,7 +95,7 @@ fn member_rejects_cas_for_rpc_that_lack_the_one_of_its_cluster() {
 fn secret_on_the_command_line_gets_a_warning_and_is_never_shown() {
     let (_server, store) = cluster();
     let empty = TempDirectory::new();
-    let secret = fs::read_to_string(store.secret_file(Role::Server)).unwrap();
+    let secret = fs::read_to_string(secret_file(&store, Role::Server)).unwrap();
     let text = |text: &str| SettingValue::Text(text.trim().to_owned());
     let data_dir = flag("data-dir", "data_dir", text(empty.0.to_str().unwrap()));
 
@@ -92,7 +103,7 @@ fn secret_on_the_command_line_gets_a_warning_and_is_never_shown() {
 
     assert!(config.warnings[0].contains("use -secret @file"));
     let shown = format!("{} {:?}", config.to_debug_json(), config.warnings);
-    // The first three fields are not secret: the format, the role and the generation.
+    // The first three fields are not secret: the format, the role and the datacenter.
     assert!(secret.split('.').skip(3).all(|field| !shown.contains(field)));
 }
 
