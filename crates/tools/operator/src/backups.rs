@@ -4,7 +4,7 @@
 //! place when the leader changes. A file is named `NODE-TIME.snap`, and several servers may share a
 //! directory.
 //!
-//! **Invariant**: a file gets its name only once it is synced and has been read back, and an old file
+//! **Invariant**: a file gets its name only once it is synced and, unless encrypted, read back, and an old file
 //! is deleted only after that. A server without a leader saves nothing, since outdated backups would
 //! replace good ones.
 
@@ -26,10 +26,11 @@ use herald_runtime::fs::{PRIVATE_DIRECTORY, create_dir_all};
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::private_file;
 use herald_runtime::task::Tasks;
-use herald_store::State;
-use herald_store::archive;
+use herald_store::{Reader, State, archive};
+use herald_trust::{keys_scope, stored_keys};
 
 use crate::blocking;
+use crate::encryption::{Recipient, encrypt};
 
 /// Maximum delay before a failed snapshot is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -54,6 +55,9 @@ keys! {
             => duration_within("snapshots.interval", Duration::from_millis(100)..=Duration::from_secs(366 * 24 * 3_600)).reloads(),
         /// Number of its scheduled snapshots that a server keeps.
         retain: usize = 30 => integer("snapshots.retain", 1..=100_000).reloads(),
+        /// Public keys from `age-keygen`, to which scheduled snapshots are encrypted. Any one of the private
+        /// keys restores them. Default: they are not encrypted.
+        recipients: Vec<Recipient> => key("snapshots.encrypt_to").reloads(),
     }
 }
 
@@ -67,16 +71,47 @@ metrics! {
     }
 }
 
-/// Starts the schedule of the server `node`. Changes of `config` take effect at once.
+/// The server whose state is saved.
+#[derive(Debug)]
+pub struct Source {
+    /// Its node name.
+    pub node: String,
+    /// Its API.
+    pub api: Api,
+    /// Its state.
+    pub reader: Reader,
+    /// Whether that state gets the CA of a closed cluster.
+    pub has_ca: bool,
+}
+
+impl Source {
+    /// Returns the certificate of the CA in the state, or of the old one during a replacement.
+    fn ca(&self) -> Option<String> {
+        stored_keys(&self.reader.state())?.shared.roots.pop()
+    }
+
+    async fn wait_for_other_ca(&self, known: Option<&str>) {
+        let mut changes = self.reader.watch(&keys_scope());
+        while self.ca().as_deref() == known {
+            changes.changed().await;
+        }
+    }
+}
+
+/// Starts the schedule. Changes of `config` take effect at once.
 pub fn start(
     mut config: watch::Receiver<Config>,
-    node: String,
-    api: Api,
+    source: Source,
     metrics: &Metrics,
     tasks: &Tasks,
 ) {
     let metrics = BackupMetrics::new(metrics);
     tasks.spawn_named("backups", async move {
+        let api = &source.api;
+        if source.has_ca {
+            // An earlier snapshot could not rebuild the cluster.
+            source.wait_for_other_ca(None).await;
+        }
         loop {
             let current = config.borrow_and_update().clone();
             // Report no schedule, until `run` finds one in the current configuration.
@@ -84,7 +119,7 @@ pub fn start(
             api.problems().set(PROBLEM_SOURCE, None);
             metrics.interval.set(0);
             tokio::select! {
-                () = run(&current, &node, &api, &metrics) => {}
+                () = run(&current, &source, &metrics) => {}
                 Ok(()) = config.changed() => {}
             }
         }
@@ -92,13 +127,15 @@ pub fn start(
 }
 
 /// Saves snapshots on the schedule of one configuration. Never returns.
-async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
+async fn run(config: &Config, source: &Source, metrics: &BackupMetrics) {
+    let Source { node, api, .. } = source;
     let Some(path) = config.dir.clone() else {
         return std::future::pending().await;
     };
     // An interval below a second is reported as 1, because 0 means that there is no schedule.
     metrics.interval.set(whole_seconds(config.interval).max(1));
-    let directory = Directory { path, prefix: file_prefix(node) };
+    let directory =
+        Directory { path, prefix: file_prefix(node), recipients: config.recipients.clone() };
 
     // The schedule continues across restarts, or a crash loop would rotate all old backups out.
     let started = clock::since_epoch();
@@ -108,6 +145,7 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
     let mut last_success = last_modified.map(|modified| modified.min(started));
     // Empty unless the last attempt has failed.
     let mut last_error = String::new();
+    let mut saved_ca = source.ca();
 
     loop {
         // Without any snapshot, the time until a backup is overdue counts from the start.
@@ -127,7 +165,9 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
         } else {
             retry_delay(config.interval)
         };
-        tokio::time::sleep(delay).await;
+        // Agents now reject servers that are rebuilt from a snapshot with an earlier CA.
+        drop(timeout(delay, source.wait_for_other_ca(saved_ca.as_deref())).await);
+        saved_ca = source.ca();
         // A server that has just started has no leader yet, which should not count as a failure. If
         // no leader appears in time, `save` fails below.
         let has_leader = timeout(LEADER_TIMEOUT, wait_for_leader(api)).await.is_ok();
@@ -204,6 +244,7 @@ async fn save(api: &Api, directory: Directory, retain: usize) -> io::Result<Path
 struct Directory {
     path: PathBuf,
     prefix: String,
+    recipients: Vec<Recipient>,
 }
 
 impl Directory {
@@ -218,6 +259,11 @@ impl Directory {
         let time = Utc::new(clock::since_epoch()).to_string().replace(['-', ':'], "");
         let path = self.path.join(format!("{}{time}{EXTENSION}", self.prefix));
         private_file::replace_with(&path, |file, temporary| {
+            if !self.recipients.is_empty() {
+                return encrypt(&self.recipients, file, |out| {
+                    archive::write(state, term, out).map(drop)
+                });
+            }
             archive::write(state, term, file)?;
             // Only the compression is verified. Decoding the records would double the server's
             // memory.
@@ -275,7 +321,7 @@ mod tests {
     const TERM: u64 = 1;
 
     fn directory_at(path: PathBuf) -> Directory {
-        Directory { path, prefix: file_prefix("s1") }
+        Directory { path, prefix: file_prefix("s1"), recipients: Vec::new() }
     }
 
     #[test]
@@ -291,7 +337,7 @@ mod tests {
         for name in kept.iter().chain(&deleted) {
             folder.write(name, "");
         }
-        let directory = Directory { path: folder.0.clone(), prefix: "s1-".to_owned() };
+        let directory = directory_at(folder.0.clone());
 
         let retain = 2;
         let saved = directory.save(&State::default(), TERM, retain).unwrap();

@@ -1,6 +1,6 @@
 //! What an agent does for its operators, beside serving requests.
 //!
-//! - [`backups`] saves snapshots on a schedule.
+//! - [`backups`] saves snapshots on a schedule, which [`encryption`] can protect.
 //! - [`data_dir`] watches the free space of a server's disk, and records the format of its data.
 //! - [`recovery`] restores a lost quorum from `peers.json`.
 //! - [`doctor`] looks for common faults, and names their fixes.
@@ -15,6 +15,7 @@ pub mod activity;
 pub mod backups;
 pub mod data_dir;
 pub mod doctor;
+pub mod encryption;
 pub mod host_info;
 pub mod process_metrics;
 pub mod recovery;

@@ -17,8 +17,9 @@ pub struct Setup {
     pub denies_by_default: bool,
     /// The addresses of HTTP without TLS.
     pub http_addresses: Vec<SocketAddr>,
-    /// The entries of `retry_join`.
-    pub retry_join: Vec<String>,
+    /// The entries of `retry_join`. `None` if the agent needs none because it remembers its servers,
+    /// as in a closed cluster.
+    pub retry_join: Option<Vec<String>>,
     /// Whether systemd's watchdog is on, as it is under herald's unit.
     pub has_watchdog: bool,
     /// Whether the agent pushes its metrics to `StatsD`.
@@ -74,7 +75,10 @@ impl Setup {
         // A host name, a cloud or a program can stand for any number of servers.
         let is_one_address =
             |entry: &str| entry.parse::<IpAddr>().is_ok() || entry.parse::<SocketAddr>().is_ok();
-        let text = match &self.retry_join[..] {
+        let Some(entries) = &self.retry_join else {
+            return Status::Ok.finding(CHECK, "the agent remembers its servers", "");
+        };
+        let text = match &entries[..] {
             _ if servers <= 1 => return Status::Ok.finding(CHECK, "no second server is known", ""),
             [] => "it is not set",
             [entry] if is_one_address(entry) => "it lists only one address",
@@ -127,7 +131,7 @@ mod tests {
         Setup {
             denies_by_default: true,
             http_addresses: vec!["127.0.0.1:8500".parse().unwrap(), "[::1]:8500".parse().unwrap()],
-            retry_join: vec!["10.0.0.1".to_owned(), "10.0.0.2".to_owned()],
+            retry_join: Some(vec!["10.0.0.1".to_owned(), "10.0.0.2".to_owned()]),
             has_watchdog: true,
             pushes_metrics: false,
         }
@@ -161,7 +165,7 @@ mod tests {
             ("[fd00::1]:8301", 3, Status::Warning),
             ("servers.example.com", 3, Status::Ok),
         ] {
-            let retry_join = entries.split_whitespace().map(str::to_owned).collect();
+            let retry_join = Some(entries.split_whitespace().map(str::to_owned).collect());
             let setup = Setup { retry_join, ..production() };
             assert_eq!(setup.check_retry_join(servers).status, expected, "{entries}");
         }
