@@ -4,19 +4,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use itertools::Itertools as _;
 
-use herald_config::{CertificateSource, Config};
+use herald_config::Config;
 use herald_gossip::pool::Pool;
 
-use super::{Agent, VERSION, join_instructions};
+use super::{Agent, VERSION};
 
 /// The first line, printed before anything starts.
 pub const GREETING: &str = "==> Starting herald agent...";
 
-/// The port that `-join` assumes.
-const DEFAULT_LAN_PORT: u16 = 8301;
-
-/// Formats the identity and addresses of a running agent, followed by an empty line. If this server
-/// has just created a closed cluster, the banner ends with instructions for joining that cluster.
+/// Formats the identity and addresses of a running agent, followed by an empty line.
 pub fn banner(config: &Config, agent: &Agent) -> String {
     let identity = &config.identity;
     let segment = if identity.server { "<all>" } else { "" };
@@ -34,14 +30,6 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
         fields.push(("Console", url));
     }
     let lines = fields.iter().map(|(label, text)| format!("{label:>18}: {text}")).join("\n");
-
-    if let CertificateSource::ClosedCluster(store) = &config.security.source
-        && agent.has_created_cluster
-        && let Some(lan) = agent.peers.lan()
-    {
-        let host = join_host(lan.address());
-        return format!("{lines}\n\n==> {}", join_instructions(store, &host));
-    }
     format!("{lines}\n\n")
 }
 
@@ -83,15 +71,6 @@ fn encryption(config: &Config, agent: &Agent) -> String {
         tls.verify_incoming,
         config.tls.requests_certificate || config.tls.signs_certificates
     )
-}
-
-/// Returns the shortest argument of `-join` that reaches `address`.
-fn join_host(address: SocketAddr) -> String {
-    if address.is_ipv4() && address.port() == DEFAULT_LAN_PORT {
-        address.ip().to_string()
-    } else {
-        address.to_string()
-    }
 }
 
 /// Returns the URL of the web console, if the agent serves it.

@@ -13,7 +13,7 @@ use herald_rpc as rpc;
 use super::join::JoinError;
 use super::pid_file::PidFileError;
 use super::pools::PoolsError;
-use super::security::enrolment::CredentialsError;
+use super::security::setup::SetupError;
 
 /// The agent failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
@@ -69,9 +69,12 @@ pub enum StartError {
     /// The persisted tokens or the audit log cannot be opened.
     #[error(transparent)]
     Access(#[from] herald_acl::StartError),
-    /// The files of a closed cluster cannot be used.
+    /// A closed cluster cannot be joined, or its files cannot be used.
     #[error(transparent)]
-    Credentials(#[from] CredentialsError),
+    ClosedCluster(#[from] SetupError),
+    /// The snapshot from which the cluster is to be rebuilt cannot be read.
+    #[error("cannot read the snapshot of `herald init -restore`: {0}")]
+    Snapshot(#[from] herald_store::archive::ArchiveError),
     /// The node ID cannot be persisted.
     #[error(transparent)]
     NodeId(#[from] NodeIdFileError),

@@ -18,7 +18,6 @@ use herald_runtime::task::Tasks;
 use herald_types::{Datacenter, Member, MemberStatus};
 
 use super::leave::{ExitReason, ExitSignal};
-use super::security::enrolment;
 
 /// Interval between searches for servers that are missing from the WAN pool (see
 /// `spawn_flood_join`). A member change also triggers a search.
@@ -112,9 +111,7 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
 /// may now resolve to new servers.
 ///
 /// A server joins the WAN pool only once it is in a Raft cluster. Before that it cannot distinguish
-/// its own datacenter from another of the same name. The exception is a server that has yet to
-/// present its join secret: it cannot take part in Raft before another server has admitted it, and
-/// that server may be in the WAN pool.
+/// its own datacenter from another of the same name.
 pub(super) fn spawn_retry_join(
     config: &Config,
     membership: &Membership,
@@ -129,7 +126,7 @@ pub(super) fn spawn_retry_join(
         let join = join.clone();
         let pool = pool.clone();
         let exit = exit.clone();
-        let waits_for_raft = name == "WAN" && !enrolment::is_pending(config);
+        let waits_for_raft = name == "WAN";
         let status = if waits_for_raft { raft.map(Raft::subscribe_status) } else { None };
         tasks.spawn_named("retry-join", async move {
             if let Some(mut status) = status {

@@ -11,7 +11,8 @@
 //!
 //! The module `start` runs these steps.
 //!
-//! 1. If the data directory is Consul's, `takeover` reads it. A server binds its RPC port, because
+//! 1. If the data directory is Consul's, `takeover` reads it. A machine with a join secret joins
+//!    its closed cluster. A server binds its RPC port, because
 //!    gossip advertises it. It accepts no connections yet.
 //! 2. Persisted state is opened before the pools start, so that an agent whose data directory is
 //!    locked, or whose Raft log is corrupt, never becomes a member. `local::Storage` locks the
@@ -95,8 +96,7 @@ pub use leave::ExitReason;
 pub use pid_file::PidFileError;
 pub use pools::PoolsError;
 pub use pools::keyring_file::KeyringFileError;
-pub use security::enrolment::CredentialsError;
-pub use security::{OPEN_NOTICE, join_instructions};
+pub use security::{OPEN_NOTICE, setup};
 pub use state::recovery_files;
 pub use version::{REVISION, VERSION};
 
@@ -130,8 +130,6 @@ pub struct Agent {
     restarts: Option<local::RestartReporter>,
     reloader: Arc<reload::Reloader>,
     pid_file: Option<pid_file::PidFile>,
-    /// Whether this start created the CA of a closed cluster.
-    has_created_cluster: bool,
 }
 
 impl Agent {

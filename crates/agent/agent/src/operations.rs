@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Mutex, watch};
 
-use herald_acl::DefaultPolicy;
 use herald_api::Api;
 use herald_config::Config;
 use herald_dns as dns;
@@ -52,7 +51,9 @@ pub(super) fn start(
     let raft_directory = if raft.is_some() { config.raft.directory.clone() } else { None };
     if let Some(raft) = raft {
         let node = config.identity.node.to_string();
-        backups::start(backups.subscribe(), node, api.clone(), metrics, tasks);
+        let has_ca = config.security.member.as_ref().is_some_and(|member| member.is_home_server());
+        let source = backups::Source { node, api: api.clone(), reader: reader.clone(), has_ca };
+        backups::start(backups.subscribe(), source, metrics, tasks);
         let server =
             data_dir::Dependencies { api: api.clone(), reader: reader.clone(), raft: raft.clone() };
         data_dir::start(config.disk, raft_directory.clone(), server, metrics, tasks);
@@ -80,10 +81,11 @@ pub(super) fn start(
 }
 
 fn setup(config: &Config) -> Setup {
+    let remembers_servers = config.security.member.is_some() && config.identity.has_gossip;
     Setup {
-        denies_by_default: config.acl.enabled && config.acl.default_policy == DefaultPolicy::Deny,
+        denies_by_default: config.acl.denies_by_default(),
         http_addresses: config.http.listen.clone(),
-        retry_join: config.gossip.lan.join.retry.clone(),
+        retry_join: (!remembers_servers).then(|| config.gossip.lan.join.retry.clone()),
         has_watchdog: notify::watchdog_timeout().is_some(),
         pushes_metrics: config.statsd.address.is_some()
             || config.statsd.dogstatsd_address.is_some(),

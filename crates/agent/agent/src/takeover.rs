@@ -1,4 +1,5 @@
-//! Brings the state of a Consul server into a new cluster.
+//! Brings the state of a Consul server into a new cluster. The snapshot of
+//! `herald init -restore` takes the same way.
 //!
 //! 1. Each server reads Consul's data directory at startup, and advertises where Consul's log ends
 //!    in the gossip tag `import`. While any server has the tag and the catalog is empty, all
@@ -15,21 +16,28 @@
 //! reads the results of its other checks from the catalog. Otherwise its instances would be
 //! critical until each check has run.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rand::seq::SliceRandom as _;
+
 use herald_api::{Api, TokenKind};
-use herald_config::Identity;
+use herald_config::{Identity, closed_cluster_store};
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::{self, Role};
-use herald_import::{Directory, ImportError, LogPosition};
+use herald_import::{Directory, LogPosition};
 use herald_raft::Raft;
-use herald_runtime::clock;
 use herald_runtime::task::{Tasks, spawn_blocking};
+use herald_runtime::{clock, fs};
+use herald_store::archive::{self, ArchiveError};
 use herald_store::catalog::NodeEntry;
 use herald_store::{Reader, snapshot};
+use herald_trust::Files;
 use herald_types::{Consistency, Member, MemberStatus, NodeName, RequestContext};
+
+use crate::error::StartError;
 
 /// How often a server checks whether it is the one to import.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -44,7 +52,10 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client agent that replaces Consul waits for the last results of its checks.
 const RESULTS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Consul's state, which this server offers to the cluster.
+/// The number of a snapshot's agents that a server tries to join.
+const MAX_JOINED_AGENTS: usize = 16;
+
+/// The state that this server offers to the cluster.
 pub(super) struct Offer {
     /// Where Consul's log ends on this server.
     pub(super) position: LogPosition,
@@ -58,7 +69,17 @@ pub(super) struct Offer {
     own_node: Option<Arc<NodeEntry>>,
     /// What the state contains, for the log.
     summary: String,
-    directory: Directory,
+    origin: Origin,
+}
+
+/// Where an offered state comes from.
+#[derive(derive_more::Display)]
+enum Origin {
+    #[display("Consul's state")]
+    Consul(Directory),
+    /// `agents` has the addresses of some agents in the snapshot.
+    #[display("the snapshot")]
+    Snapshot { file: PathBuf, agents: Vec<String> },
 }
 
 /// The components through which a server imports a state.
@@ -70,7 +91,13 @@ pub(super) struct Server {
 
 /// Takes over the data directory if it is Consul's. This blocks. Returns `None` if there is no
 /// state to offer, as on a client agent or once the import is finished.
-pub(super) fn open(identity: &Identity) -> Result<Option<Offer>, ImportError> {
+pub(super) fn open(identity: &Identity) -> Result<Option<Offer>, StartError> {
+    if let Some(data_dir) = &identity.data_dir
+        && let file = Files(closed_cluster_store(data_dir)).snapshot_file()
+        && fs::is_present(&file)
+    {
+        return Ok(Some(open_snapshot(file)?));
+    }
     let Some(directory) = identity.consul_directory.clone() else {
         return Ok(None);
     };
@@ -86,12 +113,37 @@ pub(super) fn open(identity: &Identity) -> Result<Option<Offer>, ImportError> {
         needed_format: imported.state.cluster.format_for_import(),
         own_node: imported.state.catalog.node(&identity.node).cloned(),
         summary: imported.to_string(),
-        directory,
+        origin: Origin::Consul(directory),
     };
     // Free the state in the background. For a large state, that takes a good part of the time that
     // building it did.
     drop(spawn_blocking(move || drop(imported)));
     Ok(Some(offer))
+}
+
+fn open_snapshot(file: PathBuf) -> Result<Offer, ArchiveError> {
+    let contents = archive::read(fs::File::open(&file)?, archive::MAX_STATE_BYTES)?;
+    let state = contents.decode()?;
+    let catalog = &state.catalog;
+    let mut agents = Vec::new();
+    for entry in catalog.nodes() {
+        if entry.node.is_registered_by_agent() && !entry.node.lacks_gossip() && !entry.has_failed()
+        {
+            agents.extend(entry.node.address.ip().map(|ip| ip.to_string()));
+        }
+    }
+    agents.shuffle(&mut rand::rng());
+    agents.truncate(MAX_JOINED_AGENTS);
+    Ok(Offer {
+        // Terms begin again in a rebuilt cluster, but indexes do not.
+        position: LogPosition { term: 0, index: contents.meta.index },
+        quorum: 1,
+        encoded: contents.state,
+        needed_format: state.cluster.format_kind(),
+        own_node: None,
+        summary: format!("{} nodes and {} keys", catalog.node_count(), state.kv.entries.count()),
+        origin: Origin::Snapshot { file, agents },
+    })
 }
 
 /// Returns this agent's node with its check results, as Consul has left it in the catalog. A server
@@ -167,10 +219,10 @@ async fn import(offer: &Offer, server: &Server, lan: &Pool) {
 
         match server.api.import(&offer.encoded, offer.needed_format).await {
             Ok(()) => {
-                tracing::info!("the cluster has taken over Consul's state from this server");
+                tracing::info!("the cluster has taken over {} from this server", offer.origin);
             }
             Err(error) => {
-                tracing::warn!("cannot import Consul's state yet: {error}");
+                tracing::warn!("cannot import {} yet: {error}", offer.origin);
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -180,7 +232,14 @@ async fn import(offer: &Offer, server: &Server, lan: &Pool) {
 /// Spawns a task that imports `offer` if this server turns out to have the newest state. In any
 /// case, the task withdraws the offer once the cluster has a state.
 pub(super) fn start(offer: Offer, server: Server, membership: Membership, tasks: &Tasks) {
-    tracing::info!("Consul's state on this server has {}", offer.summary);
+    tracing::info!("{} on this server has {}", offer.origin, offer.summary);
+    if let Origin::Snapshot { agents, .. } = &offer.origin {
+        // The running agents do not know the address of a new server.
+        let agents = agents.clone();
+        let lan = membership.lan.clone();
+        let ignore_old = true;
+        tasks.spawn_named("find-agents", async move { drop(lan.join(&agents, ignore_old).await) });
+    }
     tasks.spawn_named("takeover", async move {
         import(&offer, &server, &membership.lan).await;
         // An import gets the index after Consul's last one. So `imported_at` is higher than the end
@@ -188,14 +247,20 @@ pub(super) fn start(offer: Offer, server: Server, membership: Membership, tasks:
         let imported_at = server.reader.peek(|state| state.cluster.imported_at().0);
         if imported_at <= offer.position.index {
             tracing::warn!(
-                "Consul's state on this server was not taken over, because the cluster already had a state; to \
-                 replace that, restore a snapshot of Consul"
+                "{} on this server was not taken over, because the cluster already had a state; to \
+                 replace that, restore a snapshot",
+                offer.origin
             );
         }
 
-        let directory = offer.directory;
-        // After a failure, the next start merely reads Consul's files once more.
-        if let Ok(Err(error)) = spawn_blocking(move || directory.finish_import()).await {
+        let finish = move || match offer.origin {
+            Origin::Consul(directory) => directory.finish_import().map_err(std::io::Error::other),
+            Origin::Snapshot { file, .. } => {
+                fs::remove_file(&file).and_then(|()| fs::sync_name(&file))
+            }
+        };
+        // After a failure, the next start merely reads the state once more.
+        if let Ok(Err(error)) = spawn_blocking(finish).await {
             tracing::warn!("{error}");
         }
         // This fails only while the agent is stopping.

@@ -57,12 +57,14 @@ pub(super) fn start(
 ) -> Result<Membership, PoolsError> {
     let gossip = &config.gossip;
     // Load both keyrings first, so that a bad file fails before any pool has started.
-    let lan_keys = load_keyring("LAN", &gossip.lan, gossip)?;
+    let lan_keys = load_keyring("LAN", &gossip.lan, config)?;
     let wan_config_and_keys = match &gossip.wan {
-        Some(wan) => Some((wan, load_keyring("WAN", wan, gossip)?)),
+        Some(wan) => Some((wan, load_keyring("WAN", wan, config)?)),
         None => None,
     };
+    let has_managed_keys = config.security.member.is_some();
     let start_pool = |pool: &'static str, config, admission: Arc<dyn Admission>| {
+        let config = pool::GossipPoolConfig { has_managed_keys, ..config };
         Pool::start(config, admission, metrics, tasks)
             .map_err(|source| PoolsError::Pool { pool, source })
     };
@@ -116,9 +118,14 @@ fn lan_tags(config: &Config, agent: &tags::AgentTags, import_tag: Option<String>
 fn load_keyring(
     name: &str,
     pool: &config::Pool,
-    gossip: &Gossip,
+    config: &Config,
 ) -> Result<Option<Keyring>, KeyringFileError> {
+    let gossip = &config.gossip;
     let keys = keyring_file::open(pool.keyring_file.as_deref(), gossip.encrypt.as_ref())?;
+    // In a closed cluster, the file is only a copy.
+    if let Some(member) = &config.security.member {
+        return Ok(member.grant.keys.keyring());
+    }
     if let Some(keyring) = &keys
         && let Some(configured) = &gossip.encrypt
         && !keyring.keys().contains(configured)
@@ -176,6 +183,7 @@ fn pool_config(
         },
         keyring,
         keyring_file: pool.keyring_file.clone(),
+        has_managed_keys: false,
         snapshot: pool.snapshot.clone(),
         rejoin_after_leave: gossip.rejoin_after_leave,
         allowed_networks: pool.allowed.clone(),

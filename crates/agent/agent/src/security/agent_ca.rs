@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use herald_api::{Api, AutoEncrypt};
-use herald_config::Config;
+use herald_config::{CertificateSource, Config};
 use herald_pki::agent_ca::{Summary, create_request, join_pem};
 use herald_pki::{PkiError, Store};
 use herald_runtime::clock;
@@ -70,7 +70,7 @@ pub(crate) fn start_requesting(config: &Config, api: &Api, tasks: &Tasks) {
     if !config.tls.select(Protocol::Https).is_issued {
         return;
     }
-    let Some(store) = config.security.source.store() else {
+    let CertificateSource::AutoEncrypt(store) = &config.security.source else {
         return;
     };
     let Some(https) = &config.http.tls else {

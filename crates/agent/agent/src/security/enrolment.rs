@@ -1,4 +1,4 @@
-//! Obtains this agent's certificate from the cluster. On a server, also issues the certificates of
+//! Obtains this agent's certificate with `auto_encrypt`. On a server, also issues the certificates of
 //! other agents. The crate `herald_pki` describes the protocol.
 //!
 //! Until the certificate has arrived, the agent takes part in gossip and serves HTTP and DNS, but
@@ -14,20 +14,18 @@ use tokio::time::{sleep_until, timeout};
 use herald_acl::TokenKind;
 use herald_api::{Api, MethodError, Resource};
 use herald_config::{CertificateSource, Config};
-use herald_gossip::membership::Membership;
 use herald_gossip::tags;
-use herald_pki::enrolment::{Credential, Delegation, EnrolError, Issuer, Permit, Refusal, enrol};
+use herald_pki::enrolment::{
+    Credential, Delegation, EnrolError, Issuer, Permit, Refusal, Registrar, enrol,
+};
 use herald_pki::{PkiError, Role, Store};
 use herald_rpc::{BoxFuture, ConnectionHandler};
 use herald_runtime::clock;
-use herald_runtime::fs;
 use herald_runtime::retry::Backoff;
 use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_tls::{Tls, TlsError};
-use herald_types::{Datacenter, MemberStatus, NodeName, RequestContext};
+use herald_types::{MemberStatus, NodeName, RequestContext};
 
-use super::rotation;
-use crate::leave::{ExitReason, ExitSignal};
 use crate::peers::Peers;
 
 /// The first and the longest delay before the servers are asked again.
@@ -44,7 +42,7 @@ const REPEATED_REFUSAL_AGE: Duration = Duration::from_secs(60);
 
 /// The files that the cluster issues cannot be obtained or used.
 #[derive(Debug, thiserror::Error)]
-pub enum CredentialsError {
+pub(super) enum CredentialsError {
     /// A file cannot be read or written.
     #[error(transparent)]
     Files(#[from] PkiError),
@@ -62,92 +60,9 @@ pub enum CredentialsError {
     Stopping(#[from] tokio::task::JoinError),
 }
 
-/// Prepares the files of a closed cluster: trusts the CA in the join secret or, on the first
-/// server, sets up the cluster's CA. Then chooses the gossip key. Does blocking I/O, and needs the
-/// lock on the data directory. Returns whether this call created a cluster.
-pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
-    let CertificateSource::ClosedCluster(store) = &config.security.source else {
-        return Ok(false);
-    };
-    let secret = config.security.join_secret();
-    let is_new = secret.is_none() && !fs::is_present(store.ca_file());
-    if let Some(secret) = secret {
-        // `trust` writes the CA file. If that file exists but the agent has not joined, an earlier
-        // start has tried a secret without success.
-        let has_tried_before = fs::is_present(store.ca_file()) && is_pending(config);
-        store.trust(secret)?;
-        if has_tried_before {
-            // The keyring files hold the gossip key of the earlier secret, and would take
-            // precedence over the key in this one.
-            remove_keyrings(config);
-        }
-    } else if is_new {
-        match (&config.security.ca_file, &config.security.ca_key_file) {
-            (Some(certificate), Some(key)) => store.adopt_authority(certificate, key)?,
-            _ => store.create_authority()?,
-        }
-    }
-
-    if !config.identity.has_gossip {
-        return Ok(is_new);
-    }
-    // Use the first gossip key that exists: the configured key, the key in the saved keyring, the
-    // key in the join secret, or the key that is derived from the CA's key.
-    let mut key =
-        store.saved_gossip_key().or_else(|| secret.map(|secret| secret.gossip_key.clone()));
-    if config.identity.server && store.has_joined(Role::Server) {
-        let root = store.root_key()?;
-        key = key.or(Some(root.gossip_key()));
-    }
-    if config.gossip.encrypt.is_none() {
-        config.gossip.encrypt = key;
-    }
-    Ok(is_new)
-}
-
-fn remove_keyrings(config: &Config) {
-    let pools = std::iter::once(&config.gossip.lan).chain(&config.gossip.wan);
-    for file in pools.filter_map(|pool| pool.keyring_file.as_ref()) {
-        // If a file cannot be removed, the join fails later and reports the wrong key.
-        drop(fs::remove_file(file));
-    }
-}
-
-/// Starts to use the files that the cluster has issued so far. A server that has the CA's key first
-/// signs its own certificate and writes the join secrets. Does blocking I/O.
-pub(crate) fn load_files(config: &Config) -> Result<(), CredentialsError> {
-    let Some(store) = config.security.source.store() else {
-        return Ok(());
-    };
-    if config.identity.server && store.has_joined(Role::Server) {
-        let name = config.certificate_name(Role::Server);
-        // Sign on every start, because the name changes with the datacenter and the domain.
-        let issued = store.issue_own_certificate(config.identity.node.as_str(), &name);
-        match issued.and_then(|()| store.write_secrets()) {
-            // A full disk must not keep a server from starting with the files of its last run.
-            Err(error @ PkiError::Write { .. }) if fs::is_present(store.identity_file()) => {
-                tracing::warn!("{error}");
-            }
-            result => result?,
-        }
-    }
-    if let Some(tls) = &config.rpc_pool.tls {
-        tls.read_again()?.apply();
-    }
-    Ok(())
-}
-
-/// Returns whether this agent still has to present its join secret.
-pub(crate) fn is_pending(config: &Config) -> bool {
-    match &config.security.source {
-        CertificateSource::ClosedCluster(store) => !store.has_joined(config.identity.role()),
-        _ => false,
-    }
-}
-
-/// Starts the task that gets the certificate. Makes the agent exit if its join secret is refused.
-pub(crate) fn start(config: &Config, peers: &Peers, exit: &ExitSignal, tasks: &Tasks) {
-    let Some(store) = config.security.source.store() else {
+/// Starts the task that gets and renews the certificate of an agent with `auto_encrypt.tls`.
+pub(crate) fn start(config: &Config, peers: &Peers, tasks: &Tasks) {
+    let CertificateSource::AutoEncrypt(store) = &config.security.source else {
         return;
     };
     let Some(tls) = &config.rpc_pool.tls else {
@@ -159,12 +74,7 @@ pub(crate) fn start(config: &Config, peers: &Peers, exit: &ExitSignal, tasks: &T
         store: store.clone(),
         tls: tls.clone(),
     };
-    let exit = exit.clone();
-    tasks.spawn_named("enrolment", async move {
-        if let Err(error) = applicant.run().await {
-            exit.trigger(ExitReason::Failed(format!("cannot join the closed cluster: {error}")));
-        }
-    });
+    tasks.spawn_named("enrolment", async move { applicant.keep_renewing().await });
 }
 
 /// An agent whose certificate comes from the cluster.
@@ -180,38 +90,17 @@ struct Applicant {
 struct Candidate {
     name: String,
     address: SocketAddr,
-    datacenter: Datacenter,
 }
 
 impl Applicant {
-    /// With `auto_encrypt`, renews the certificate forever. In a closed cluster, presents the join
-    /// secret if the agent has not joined yet; a server then follows rotations of the secrets.
-    async fn run(self) -> Result<(), CredentialsError> {
-        let security = &self.config.security;
-        if matches!(security.source, CertificateSource::AutoEncrypt(_)) {
-            return self.keep_renewing().await;
-        }
-        if let Some(secret) = security.join_secret()
-            && is_pending(&self.config)
-        {
-            self.obtain(|| Credential::Proof(secret.proof.clone())).await?;
-        }
-        if self.config.identity.server
-            && let Some(membership) = self.peers.gossip()
-        {
-            rotation::follow(self.store, membership).await;
-        }
-        Ok(())
-    }
-
     /// Gets a certificate with `auto_encrypt`, and a new one before it expires or once it is
     /// refused.
-    async fn keep_renewing(&self) -> Result<(), CredentialsError> {
+    async fn keep_renewing(&self) {
         // Read the token for each attempt, because it may be set after the agent has started.
         let token = || self.config.api.access.tokens.get(TokenKind::Agent);
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
-            self.obtain(|| Credential::Token(token().as_deref().map(Into::into))).await?;
+            self.obtain(|| Credential::Token(token().as_deref().map(Into::into))).await;
             let received = clock::now();
             // An unknown expiry counts as a past one, which gives the shortest delay.
             let delay = renewal_delay(self.tls.expiry().unwrap_or(0));
@@ -227,8 +116,8 @@ impl Applicant {
         }
     }
 
-    /// Asks the servers until one issues a certificate or refuses the join secret.
-    async fn obtain(&self, credential: impl Fn() -> Credential) -> Result<(), CredentialsError> {
+    /// Asks the servers until one issues a certificate.
+    async fn obtain(&self, credential: impl Fn() -> Credential) {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         // A round asks each server once. A failure is logged only if the previous round did not
         // have it.
@@ -249,10 +138,7 @@ impl Applicant {
                 match self.enrol_at(&server, credential()).await {
                     Ok(()) => {
                         tracing::info!("received this agent's certificate from {name}");
-                        return Ok(());
-                    }
-                    Err(error @ CredentialsError::Enrol(EnrolError::Refused(_))) => {
-                        return Err(error);
+                        return;
                     }
                     Err(error) => failures.push(format!("{name}: {error}")),
                 }
@@ -272,34 +158,23 @@ impl Applicant {
         server: &Candidate,
         credential: Credential,
     ) -> Result<(), CredentialsError> {
-        let tls = self.tls.for_datacenter(&server.datacenter);
+        let tls = self.tls.clone();
         let node = self.config.identity.node.as_str();
         enrol(server.address, &tls, node, credential, self.store.clone()).await?;
-        let config = Arc::clone(&self.config);
-        spawn_blocking(move || load_files(&config)).await?
+        spawn_blocking(move || tls.read_again()).await??.apply();
+        Ok(())
     }
 
-    /// Returns the other alive servers. Those in the WAN pool count too, because the first server
-    /// of a new datacenter has no other server in its LAN pool.
+    /// Returns the alive servers.
     fn servers(&self) -> Vec<Candidate> {
-        let Membership { lan, wan } = match &self.peers {
-            Peers::Gossip(membership) => membership,
-            Peers::Servers(presence) => {
-                let candidate = |address: SocketAddr| Candidate {
-                    name: address.to_string(),
-                    address,
-                    datacenter: self.config.identity.datacenter.clone(),
-                };
-                return presence.all_addresses().into_iter().map(candidate).collect();
-            }
-        };
+        if let Peers::Servers(presence) = &self.peers {
+            let candidate = |address: SocketAddr| Candidate { name: address.to_string(), address };
+            return presence.all_addresses().into_iter().map(candidate).collect();
+        }
         let mut servers = Vec::new();
-        for pool in std::iter::once(lan).chain(wan) {
-            for server in pool.members().iter().filter_map(tags::Server::from_member) {
-                if server.status == MemberStatus::Alive && server.name != pool.name() {
-                    let tags::Server { name, address, datacenter, .. } = server;
-                    servers.push(Candidate { name, address, datacenter });
-                }
+        for server in self.peers.members().iter().filter_map(tags::Server::from_member) {
+            if server.status == MemberStatus::Alive {
+                servers.push(Candidate { name: server.name, address: server.address });
             }
         }
         servers
@@ -320,11 +195,11 @@ pub(super) fn renewal_delay(expiry: i64) -> Duration {
 }
 
 /// Returns the handler of enrolment connections, or `None` if this agent issues no certificates.
-pub(crate) fn handler(config: &Config, api: &Api) -> Option<Arc<dyn ConnectionHandler>> {
-    let store = match &config.security.source {
-        CertificateSource::ClosedCluster(store) => Some(store.clone()),
-        _ => None,
-    };
+pub(crate) fn handler(
+    config: &Config,
+    api: &Api,
+    registrar: Option<Arc<dyn Registrar>>,
+) -> Option<Arc<dyn ConnectionHandler>> {
     // With `auto_encrypt.allow_tls`, this server also signs for client agents that present a token.
     let mut delegation = None;
     if config.tls.signs_certificates
@@ -334,10 +209,10 @@ pub(crate) fn handler(config: &Config, api: &Api) -> Option<Arc<dyn ConnectionHa
         delegation = Some(Delegation { tls, permit });
     }
     let client_name = config.certificate_name(Role::Client);
-    if store.is_none() && delegation.is_none() {
+    if registrar.is_none() && delegation.is_none() {
         return None;
     }
-    Some(Issuer { client_name, store, delegation }.into_handler())
+    Some(Issuer { client_name, registrar, delegation }.into_handler())
 }
 
 /// Permits a certificate for a node if the caller's token may write that node.

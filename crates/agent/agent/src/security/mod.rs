@@ -1,21 +1,21 @@
-//! Who may join the cluster. `enrolment` gets and issues certificates, and `rotation` spreads new
-//! join secrets. `agent_ca` is for Consul's `auto_encrypt` protocol.
-//! This file tells operators whether the cluster is open, and how to join a closed one.
+//! Who may join the cluster. `setup` gets a machine into a closed cluster, and `renewal` keeps it
+//! there. `enrolment` and `agent_ca` are for `auto_encrypt`. This file tells operators whether the
+//! cluster is open.
 
 pub(super) mod agent_ca;
 pub(super) mod enrolment;
-mod rotation;
+pub(super) mod renewal;
+pub mod setup;
 
 use std::path::Path;
 
 use herald_config::Config;
 use herald_gossip::tags;
-use herald_pki::{Role, Store};
 use herald_types::{Member, MemberStatus};
 
 /// What the log, `members`, `status` and `/v1/agent/self` say about an open cluster.
 pub const OPEN_NOTICE: &str = "This cluster is open: any machine that reaches it can join or change it. \
-    `herald agent -server -secure` starts a closed one; for a running cluster, see docs/closed-cluster.md.";
+    `herald init -server` creates a closed one; for a running cluster, see docs/closed-cluster.md.";
 
 /// Returns whether this agent's own settings leave the cluster open, so that a machine without a
 /// secret or certificate can join it or change it.
@@ -28,8 +28,7 @@ pub(super) fn is_open(config: &Config) -> bool {
 
     let tls = config.tls.rpc();
     // Unless ACLs deny by default, `auto_encrypt.allow_tls` gives a certificate to every caller.
-    let denies_by_default =
-        config.acl.enabled && config.acl.default_policy == herald_acl::DefaultPolicy::Deny;
+    let denies_by_default = config.acl.denies_by_default();
     let admits_every_caller = !tls.verify_incoming || (tls.accepts_delegated && !denies_by_default);
     let is_port_open = config.identity.server && admits_every_caller;
 
@@ -57,18 +56,4 @@ pub(super) fn has_open_server(members: &[Member]) -> bool {
     members
         .iter()
         .any(|member| member.status == MemberStatus::Alive && member.tags.contains_key(tags::OPEN))
-}
-
-/// Returns the commands with which other agents join a closed cluster at `host`. The text names the
-/// files of the secrets, but contains no secret.
-pub fn join_instructions(store: &Store, host: &str) -> String {
-    let client_file = store.secret_file(Role::Client);
-    let server_file = store.secret_file(Role::Server);
-    let client = client_file.display();
-    let server = server_file.display();
-    format!(
-        "To add an agent to this closed cluster, copy the file after the @ to its machine, and run one of:\n\n    \
-         herald agent -join {host} -secret @{client} -data-dir DIR\n    \
-         herald agent -join {host} -secret @{server} -data-dir DIR -server\n\n"
-    )
 }

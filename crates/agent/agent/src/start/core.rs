@@ -12,13 +12,14 @@ use herald_raft::Raft;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::Reader;
+use herald_trust::Installer;
 
 use super::seeds;
 use crate::dns_setup::ActiveDnsSettings;
 use crate::leave::ExitSignal;
 use crate::peers::Peers;
 use crate::readiness::Readiness;
-use crate::security::{self, enrolment};
+use crate::security::{self, enrolment, renewal};
 use crate::{Layers, StartError, access, client, pools, state};
 
 /// The components on which all later stages build.
@@ -31,6 +32,8 @@ pub(super) struct Core<'a> {
     pub(super) wan_rules: WanAdmission,
     /// Whether agents can join without a secret.
     pub(super) is_open: bool,
+    /// `None` outside a closed cluster.
+    pub(super) installer: Option<Installer>,
     pub(super) exit: ExitSignal,
     pub(super) api: Api,
     pub(super) reader: Reader,
@@ -69,11 +72,12 @@ impl<'a> Core<'a> {
         if let Peers::Servers(presence) = &peers {
             seeds::start(config, presence, &exit, &layers.middle);
         }
-        enrolment::start(config, &peers, &exit, &layers.middle);
+        enrolment::start(config, &peers, &layers.middle);
         let is_open = security::report_open(config);
         access::warn_about_mismatch(config, &peers, &layers.middle);
 
         let opened = Box::pin(state::open(config, server, &peers, metrics, layers)).await?;
+        let installer = renewal::start(config, &peers, opened.raft.clone(), &layers.middle);
         // Start the API's background tasks, which handle network coordinates and sessions.
         methods::start(&opened.api, &config.identity.node, peers.lan(), metrics, &layers.middle);
         client::wait_for_rejoin(&peers, &opened.api).await;
@@ -85,6 +89,7 @@ impl<'a> Core<'a> {
             peers,
             wan_rules,
             is_open,
+            installer,
             exit,
             api: opened.api,
             reader: opened.reader,
@@ -99,7 +104,7 @@ impl<'a> Core<'a> {
     }
 }
 
-/// Starts the gossip pools, if any, and then loads the files that a closed cluster has issued.
+/// Starts the gossip pools, if any.
 async fn start_peers(
     config: &Config,
     wan_rules: WanAdmission,
@@ -115,9 +120,6 @@ async fn start_peers(
             Some(presence) => Peers::Servers(Arc::new(presence)),
             None => Peers::Gossip(pools::start(&config, wan_rules, import_tag, &metrics, &tasks)?),
         };
-        // This must follow the start of the pools, which saves the gossip key. A server reads that
-        // key when it writes the join secrets here.
-        enrolment::load_files(&config)?;
         Ok(peers)
     };
     // This does blocking file I/O.

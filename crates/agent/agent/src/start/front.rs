@@ -69,10 +69,24 @@ pub(super) fn prepare_rpc(
             presence: Arc::clone(&presence),
         }),
         raft: Some(raft.handler()),
-        enrolment: enrolment::handler(config, &core.api),
+        enrolment: enrolment::handler(config, &core.api, start_registrar(core)),
         subscriptions: Some(streaming),
     };
     Some(ServerPort { listener, handlers, presence })
+}
+
+/// In a closed cluster, starts a server's duties, and returns the handler of its machines' requests.
+fn start_registrar(core: &Core<'_>) -> Option<Arc<dyn herald_pki::enrolment::Registrar>> {
+    let registrar = Arc::new(herald_trust::Registrar::new(
+        core.api.clone(),
+        core.reader.clone(),
+        core.raft.clone()?,
+        core.installer.clone()?,
+        core.peers.gossip()?.clone(),
+        core.config.identity.bootstrap_expect,
+    ));
+    herald_trust::start_duties(&registrar, &core.layers.middle);
+    Some(registrar)
 }
 
 /// Starts to serve the agents without gossip and, as the leader, to detect their failures.

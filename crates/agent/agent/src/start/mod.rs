@@ -10,20 +10,21 @@ mod management;
 mod node;
 mod seeds;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use herald_config::Config;
 use herald_local::{self as local, events};
 use herald_operator::{process_metrics, watchdog};
 use herald_rpc as rpc;
-use herald_runtime::activation;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::spawn_blocking;
+use herald_runtime::{activation, fs};
 
 use self::core::Core;
 use super::logging::LogHandles;
 use super::pid_file::PidFile;
-use super::security::{agent_ca, enrolment};
+use super::security::{agent_ca, setup};
 use super::{Agent, Layers, REVISION, StartError, VERSION, access, descriptors, join, takeover};
 
 impl Agent {
@@ -43,13 +44,45 @@ impl Agent {
     /// [`StartError`].
     pub async fn start_with_log(config: &Config, log: LogHandles) -> Result<Self, StartError> {
         let layers = Layers::default();
+        let new_files = files_of_a_new_cluster(config);
         // Box the large future, or every caller's future would be large too.
         let started = Box::pin(start_components(config, log, &layers)).await;
         if started.is_err() {
             layers.stop().await;
+            // Otherwise the agent would stay in a closed cluster even without the setting.
+            for path in new_files {
+                drop(fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)));
+            }
         }
         started
     }
+}
+
+/// Returns the files that this start creates because of `secure_ca`.
+fn files_of_a_new_cluster(config: &Config) -> Vec<PathBuf> {
+    let Some(files) = setup::files(config) else {
+        return Vec::new();
+    };
+    if config.security.ca_file.is_none() || files.has_member() {
+        return Vec::new();
+    }
+    let pools = std::iter::once(&config.gossip.lan).chain(&config.gossip.wan);
+    let mut paths: Vec<_> = pools.filter_map(|pool| pool.keyring_file.clone()).collect();
+    paths.push(files.0.directory().to_owned());
+    paths.retain(|path| !fs::is_present(path));
+    paths
+}
+
+/// Joins a closed cluster, if that is pending. No port is bound yet, so other agents that are
+/// joining do not wait for this one.
+async fn join_closed_cluster(config: &Config) -> Result<(), StartError> {
+    if !setup::is_pending(config) {
+        return Ok(());
+    }
+    let directory = config.local.data_dir.clone();
+    let locking = spawn_blocking(move || local::Storage::open(directory.as_deref()));
+    let _lock = locking.await?.map_err(local::StartError::from)?;
+    Ok(setup::join_as_configured(config).await?)
 }
 
 async fn start_components(
@@ -67,6 +100,7 @@ async fn start_components(
     // Do this before any port is bound. If Consul is still running, the error from here says so
     // more clearly than an error about a port in use would.
     let offer = spawn_blocking(move || takeover::open(&identity)).await??;
+    join_closed_cluster(requested).await?;
 
     // From here on, use the adjusted configuration: it has the connection limits that the file
     // descriptors allow, and the RPC port that was bound.
@@ -78,8 +112,7 @@ async fn start_components(
     process_metrics::register(&metrics, VERSION, REVISION);
     // Open storage before joining the pools: the data directory may be in use, or the Raft log may
     // be corrupt.
-    let OpenedDirectory { config, mut registrations, has_created_cluster } =
-        open_directory(config).await?;
+    let OpenedDirectory { config, mut registrations } = open_directory(config).await?;
 
     let import_tag = offer.as_ref().map(|offer| offer.position.to_string());
     let (core, dns_settings) = Core::start(&config, import_tag, &metrics, layers).await?;
@@ -131,7 +164,6 @@ async fn start_components(
         restarts,
         reloader: management.reloader,
         pid_file,
-        has_created_cluster,
     })
 }
 
@@ -162,23 +194,21 @@ fn prepare(requested: &Config) -> Result<(Config, Option<rpc::Listener>), StartE
 
 /// The result of [`open_directory`].
 struct OpenedDirectory {
-    /// The configuration, with the gossip key of a closed cluster.
+    /// The configuration, with the membership in a closed cluster.
     config: Config,
     /// The persisted services and checks. This holds the lock on the directory.
     registrations: local::Storage,
-    /// Whether this start has created the CA of a closed cluster.
-    has_created_cluster: bool,
 }
 
 /// Locks the data directory and persists the node ID there, because a server's Raft log is tied to
-/// that ID from its first start. Then prepares the files of a closed cluster.
+/// that ID from its first start. Then loads the files of a closed cluster.
 async fn open_directory(mut config: Config) -> Result<OpenedDirectory, StartError> {
     let open = move || {
         let registrations = local::Storage::open(config.local.data_dir.as_deref())
             .map_err(local::StartError::from)?;
         config.identity.persist_node_id()?;
-        let has_created_cluster = enrolment::prepare(&mut config)?;
-        Ok(OpenedDirectory { config, registrations, has_created_cluster })
+        setup::load(&mut config)?;
+        Ok(OpenedDirectory { config, registrations })
     };
     // This does blocking file I/O.
     spawn_blocking(open).await?
@@ -194,6 +224,10 @@ async fn join_cluster(core: &Core<'_>) -> Result<(), StartError> {
     // The background joins start first, so that they do not wait for a slow `start_join`.
     join::spawn_retry_join(config, membership, core.raft.as_ref(), &core.exit, tasks);
     join::spawn_flood_join(config.identity.datacenter.clone(), membership, tasks);
-    join::start_join(config, membership).await?;
+    match join::start_join(config, membership).await {
+        // The gossip key may have been replaced, and the agent has to run to get the new one.
+        Err(error) if config.security.member.is_some() => tracing::warn!("{error}"),
+        result => result?,
+    }
     Ok(())
 }
