@@ -7,9 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use rustls::{AlertDescription, CertificateError};
 
+use herald_config::closed_cluster_store;
 use herald_tls::{TlsClient, TlsSettings, tls_cause};
 
-use super::environment::{ADDRESS_FILE, switch, value, variable};
+use super::environment::{ADDRESS_FILE, DEFAULT_DATA_DIR, switch, value, variable};
 pub(super) use herald_http_client::with_query;
 use herald_http_client::{HttpAddress, HttpClient, encode};
 
@@ -28,7 +29,7 @@ pub(super) static FIRST_CLIENT: OnceLock<HttpClient> = OnceLock::new();
 #[derive(Debug, clap::Args)]
 pub(super) struct ConnectionFlags {
     /// CA file for verifying the agent's certificate. Also `HERALD_CACERT` or `CONSUL_CACERT`.
-    /// Default: the system's CAs.
+    /// Default: the system's CAs, and that of this machine's closed cluster.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
     ca_file: Option<PathBuf>,
     /// Directory of CA files. Also `HERALD_CAPATH` or `CONSUL_CAPATH`.
@@ -124,6 +125,11 @@ impl ConnectionFlags {
         let mut settings = TlsSettings {
             ca_file: self.ca_file.clone(),
             ca_path: self.ca_path.clone(),
+            // The file is missing outside a closed cluster, and hidden from other users.
+            additional_cas: std::fs::read_to_string(
+                closed_cluster_store(DEFAULT_DATA_DIR.as_ref()).ca_file(),
+            )
+            .ok(),
             client_cert: self.client_cert.clone().or_else(|| path("CLIENT_CERT")),
             client_key: self.client_key.clone().or_else(|| path("CLIENT_KEY")),
             server_name: self.tls_server_name.clone().or_else(|| value("TLS_SERVER_NAME")),

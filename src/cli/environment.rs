@@ -7,6 +7,8 @@ use anyhow::{Result, bail};
 
 use super::flags;
 
+/// The data directory of the packages.
+pub(super) const DEFAULT_DATA_DIR: &str = "/var/lib/herald";
 /// The variable that names a file where an agent writes its HTTP address for commands to find.
 pub(super) const ADDRESS_FILE: &str = "HTTP_ADDR_FILE";
 

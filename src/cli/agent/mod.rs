@@ -172,13 +172,16 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     // A server that recovers from a `peers.json` file can wait indefinitely for other servers while
     // it starts. So its log is shown at once, and a signal may interrupt the start.
     let is_recovering = config.identity.server && !recovery_files(config).is_empty();
-    if is_recovering {
+    // So can a machine that joins a closed cluster.
+    let may_wait = is_recovering || herald_agent::setup::is_pending(config);
+    let activity = if is_recovering { "recovery" } else { "join" };
+    if may_wait {
         gate.open();
     }
     let agent = tokio::select! {
         started = Agent::start_with_log(config, log) => started?,
         // SIGHUP does nothing here, because there is no agent to reload yet.
-        _ = signals.wait(leave, || {}), if is_recovering => anyhow::bail!("the recovery was interrupted"),
+        _ = signals.wait(leave, || {}), if may_wait => anyhow::bail!("the {activity} was interrupted"),
     };
     publish_address(&agent);
     print_startup(config, &agent, gate);

@@ -169,8 +169,7 @@ flags! {
     /// File with the join secret of a closed cluster, such as `@client.secret`. It is needed only
     /// until the agent has joined.
     "secret" Text("@path") => "join_secret",
-    /// Create a closed cluster, which agents can join only with a secret, and print how to join it.
-    /// For the first server.
+    /// Do not start outside a closed cluster. `herald init` creates one.
     "secure" Boolean => "secure",
     /// Network segment; only the default segment exists.
     "segment" Text("name") => "segment",
