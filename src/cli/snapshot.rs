@@ -1,7 +1,7 @@
 //! `herald snapshot`: saves, checks and restores backups.
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Read as _, Write};
+use std::io::{self, IsTerminal as _, Read, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use herald_acl::object::{MANAGEMENT_POLICY_ID, Object as _, Token};
 use herald_http_client::HttpClient;
 use herald_import::LeftOut;
+use herald_operator::encryption::{Recipient, decrypt, encrypt};
 use herald_runtime::private_file;
 use herald_store::State;
 use herald_store::archive::{self, ArchiveError, Contents, MAX_STATE_BYTES};
@@ -48,17 +49,34 @@ impl FileArgument {
     fn path(&self) -> Result<&Path> {
         self.file.as_deref().context("Missing FILE argument")
     }
+}
 
-    fn open(&self) -> Result<File> {
-        let path = self.path()?;
-        ensure!(!path.is_dir(), "Error opening snapshot file: {} is a directory", path.display());
-        File::open(path)
-            .with_context(|| format!("Error opening snapshot file: open {}", path.display()))
+/// A snapshot that a command reads.
+#[derive(Debug, clap::Args)]
+struct InputFile {
+    #[command(flatten)]
+    file: FileArgument,
+    /// File with the private key from `age-keygen`, for a snapshot that is encrypted.
+    #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
+    identity: Option<PathBuf>,
+}
+
+impl InputFile {
+    fn open(&self) -> Result<Box<dyn Read + Send>> {
+        open(self.file.path()?, self.identity.as_deref())
     }
 
     fn read(&self) -> Result<Contents> {
         archive::read(self.open()?, MAX_STATE_BYTES).context("Error verifying snapshot")
     }
+}
+
+/// Opens a snapshot, and decrypts it with the key in the file `identity` if necessary.
+pub(super) fn open(path: &Path, identity: Option<&Path>) -> Result<Box<dyn Read + Send>> {
+    ensure!(!path.is_dir(), "Error opening snapshot file: {} is a directory", path.display());
+    let file = File::open(path)
+        .with_context(|| format!("Error opening snapshot file: open {}", path.display()))?;
+    decrypt(file, identity).context("Error opening snapshot file")
 }
 
 /// The records of a snapshot.
@@ -100,6 +118,9 @@ struct SaveOptions {
     read: ReadFlags,
     #[command(flatten)]
     file: FileArgument,
+    /// Encrypt the snapshot to this public key from `age-keygen`; may be repeated.
+    #[arg(long, value_name = "key")]
+    encrypt_to: Vec<Recipient>,
 }
 
 fn save(options: &SaveOptions) -> Result<()> {
@@ -115,6 +136,14 @@ fn save(options: &SaveOptions) -> Result<()> {
     let path = with_query(PATH, &options.read.parameters());
     let saved = private_file::replace_with(target, |file, temporary_path| {
         let mut progress = Progress::new("Received", None);
+        if !options.encrypt_to.is_empty() {
+            // The plain text must not reach the disk, and only it can be verified.
+            let mut plain = Vec::new();
+            download(&client, &path, &mut plain, &mut progress)?;
+            encrypt(&options.encrypt_to, file, |out| out.write_all(&plain))?;
+            return archive::read(&plain[..], MAX_STATE_BYTES)
+                .context("Error verifying snapshot file");
+        }
         download(&client, &path, file, &mut progress)?;
         archive::read(File::open(temporary_path)?, MAX_STATE_BYTES)
             .context("Error verifying snapshot file")
@@ -167,21 +196,21 @@ struct RestoreOptions {
     #[command(flatten)]
     read: ReadFlags,
     #[command(flatten)]
-    file: FileArgument,
+    file: InputFile,
 }
 
 fn restore(options: &RestoreOptions) -> Result<()> {
-    let file = options.file.open()?;
+    let mut file = options.file.open()?;
     let client = options.connection.client()?;
     // The token that this command uses. It is `None` without ACLs, where this read fails.
     let own_token = block_on(client.get::<Token>("/v1/acl/token/self"))?.ok();
     warn_about_losses(&options.file, own_token.as_ref());
 
-    let mut progress = Progress::new("Sent", Some(file.metadata()?.len()));
+    let mut progress = Progress::new("Sent", Some(options.file.file.path()?.metadata()?.len()));
     let chunks = std::iter::from_fn(move || {
         let mut chunk = Vec::new();
         // A read error only ends the upload. The leader then rejects the archive as incomplete.
-        let bytes = (&file).take(CHUNK_BYTES).read_to_end(&mut chunk).ok()?;
+        let bytes = file.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()?;
         progress.add(bytes);
         if chunk.is_empty() { None } else { Some(chunk) }
     });
@@ -197,7 +226,7 @@ fn restore(options: &RestoreOptions) -> Result<()> {
 
 /// Says on standard error what a restore of `file` leaves out, and whether it replaces `own_token`.
 /// Prints nothing if the file is unusable, because the leader will say why.
-fn warn_about_losses(file: &FileArgument, own_token: Option<&Token>) {
+fn warn_about_losses(file: &InputFile, own_token: Option<&Token>) {
     let Ok(contents) = file.read() else {
         return;
     };
@@ -251,7 +280,7 @@ fn token_notice(state: &State, secret: &str) -> String {
 #[derive(Debug, clap::Parser)]
 struct InspectOptions {
     #[command(flatten)]
-    file: FileArgument,
+    file: InputFile,
 }
 
 fn inspect(options: &InspectOptions) -> Result<()> {
@@ -280,7 +309,7 @@ fn inspect(options: &InspectOptions) -> Result<()> {
 #[derive(Debug, clap::Parser)]
 struct VerifyOptions {
     #[command(flatten)]
-    file: FileArgument,
+    file: InputFile,
 }
 
 fn verify(options: &VerifyOptions) -> Result<()> {

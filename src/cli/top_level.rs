@@ -4,14 +4,14 @@ use herald_client::refusal::Refusal;
 
 use super::exit::{EXIT_UNKNOWN_COMMAND, Exit};
 use super::{
-    Command, acl, agent, catalog, commands, completion, connection, container, debug, demo, dns,
-    doctor, event, exec, explain, force_leave, format_error, forward_config, history, info, join,
-    join_secret, keygen, keyring, kv, leave, list, lock, maint, man, members, migrate, monitor,
-    operator, print, reload, rtt, services, snapshot, status, sync, text, tls, unknown_command,
-    unsupported, validate, version, watch,
+    Command, acl, agent, catalog, closed_cluster, commands, completion, connection, container,
+    debug, demo, dns, doctor, event, exec, explain, force_leave, format_error, forward_config,
+    history, info, init, join, keygen, keyring, kv, leave, list, lock, maint, man, members,
+    migrate, monitor, operator, print, reload, rtt, services, snapshot, status, sync, text, tls,
+    unknown_command, unsupported, validate, version, watch,
 };
 
-pub(super) const COMMANDS: [Command; 41] = commands! {
+pub(super) const COMMANDS: [Command; 44] = commands! {
     "acl" => [acl::COMMANDS, "Manages access control."]: "Manages tokens, policies and roles",
     "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
     "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog, and removes instances."]:
@@ -31,13 +31,16 @@ pub(super) const COMMANDS: [Command; 41] = commands! {
         "Prints resolver settings that forward to herald",
     "history" => history::run(history::Options): "Lists what has changed, and when",
     "info" => info::run(info::Options): "Shows an agent's statistics",
+    "init" => init::run(init::Options): "Sets up this machine, in a new or an existing cluster",
     "join" => join::run(join::Options): "Makes an agent join a cluster",
-    "join-secret" => join_secret::run(join_secret::Options): "Shows or rotates the secrets of a closed cluster",
+    "join-secret" => [closed_cluster::JOIN_SECRET, "Manages the join secrets of a closed cluster."]:
+        "Manages the join secrets of a closed cluster",
     "keygen" => keygen::run(keygen::Options): "Generates a gossip encryption key",
     "keyring" => keyring::run(keyring::Options): "Manages gossip encryption keys",
     "kv" => [kv::COMMANDS, "Reads, writes and deletes keys."]: "Reads, writes and deletes keys",
     "leave" => leave::run(leave::Options): "Makes an agent leave its cluster and stop",
     "lock" => lock::run(lock::Options): "Runs a program while holding a lock",
+    "lock-out" => closed_cluster::lock_out(closed_cluster::LockOutOptions): "Locks a machine out of a closed cluster",
     "login" => acl::login(acl::LoginOptions): "Exchanges a JWT for a token",
     "logout" => acl::logout(acl::LogoutOptions): "Deletes a token that a login has created",
     "maint" => maint::run(maint::Options): "Controls maintenance mode of a node or service",
@@ -48,6 +51,8 @@ pub(super) const COMMANDS: [Command; 41] = commands! {
     "operator" => [operator::COMMANDS, "Cluster administration tools."]:
         "Manages the cluster's servers",
     "reload" => reload::run(reload::Options): "Reloads an agent's configuration",
+    "rotate" => [closed_cluster::ROTATE, "Replaces the keys of a closed cluster."]:
+        "Replaces the CA or the gossip key of a closed cluster",
     "rtt" => rtt::run(rtt::Options): "Estimates the round-trip time between two nodes",
     "services" => [services::COMMANDS, "Registers, drains and deregisters services with an agent."]:
         "Registers and deregisters services with an agent",
