@@ -112,7 +112,11 @@ def start_servers():
     for name, address in SERVERS.items():
         settings = common_settings(initial_management=MANAGEMENT_TOKEN, agent=MANAGEMENT_TOKEN)
         settings |= {"server": True, "bootstrap_expect": len(SERVERS)}
-        settings |= {"join_secret": join_secret(servers[0], "server")} if servers else {"secure": True}
+        if servers:
+            settings["join_secret"] = join_secret(servers[0], "server")
+        else:
+            flags = f"-node={name}", f"-bind={address}", f"-data-dir={name}/data", "-config-dir=unused"
+            run(*on(name), "herald", "init", "-server", *flags)
         servers.append(Agent(name, address, settings=settings, wrapper=on(name), token=MANAGEMENT_TOKEN).start())
     for server in servers:
         becomes(list(SERVERS), server.voters)

@@ -146,7 +146,7 @@ async fn default_setup_falls_short_of_the_production_checklist() {
 
 #[tokio::test]
 async fn closed_cluster_with_acls_meets_those_items_of_the_production_checklist() {
-    let closed = TestCluster::start_with(1, &["-secure", &acl_flag("")]).await;
+    let closed = crate::tls::closed::create(&["-bootstrap", &acl_flag("")]).await;
     for text in ["it is closed", "they deny by default"] {
         wait_for_output(&closed.servers[0], &format!("doctor -token={ROOT}"), text).await;
     }

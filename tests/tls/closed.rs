@@ -1,23 +1,36 @@
-//! A closed cluster: creating it, joining it, and rotating its join secrets. A closed cluster
+//! A closed cluster: creating it, joining it, and revoking its join secrets. A closed cluster
 //! admits a new agent only if the agent has a join secret.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use herald_http_client::Method;
 
 use super::*;
+use crate::cli::{command, program};
 use crate::interop::agents::consul;
 use crate::support::cluster::NO_GOSSIP;
 use crate::support::loopback;
 
-/// Starts the first server of a closed cluster, and waits until it has printed how to join it.
-pub(super) async fn create(flags: &[&str]) -> TestCluster {
+/// With two datacenters, the stages of a key replacement take 30 s.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Starts the first server of a closed cluster, with `flags` instead of the file of `herald init`.
+pub(crate) async fn create(flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::empty();
-    let server = cluster.add(1, &[&["-secure"], flags].concat());
-    wait_for_log(server, "agent running").await;
+    let mut server = cluster.prepare("s1", 1, flags);
+    let finished = init(&server, "-server").await;
+    assert_eq!(finished.code, 0, "{finished:?}");
+    server.start();
+    wait_for_log(&server, "agent running").await;
+    cluster.servers.push(server);
     cluster
 }
 
-/// Returns the current join secret that `server` has for `role`, which is `client` or `server`.
+/// Returns the first join secret that `server` has for `role`, which is `client` or `server`.
 pub(super) fn secret(server: &Server, role: &str) -> String {
     fs::read_to_string(data_file(server, &format!("secure/{role}.secret"))).unwrap()
 }
@@ -28,15 +41,31 @@ pub(super) fn secret_flag(directory: &Directory, secret: &str) -> String {
     format!("-secret=@{}", path.display())
 }
 
-/// Runs `herald join-secret` on the data directory of `server`.
-async fn join_secret(server: &Server, flags: &[&str]) -> Finished {
-    let data_dir = format!("-data-dir={}", data_file(server, "").display());
-    herald(&[&["join-secret", &data_dir], flags].concat()).await
+/// Runs `herald init` for the machine of `agent`, with its configuration in the directory `config`.
+pub(super) async fn init(agent: &Server, flags: &str) -> Finished {
+    let Server { name, ip, .. } = agent;
+    let config = agent.directory.0.join("config");
+    manage(agent, &format!("init -node={name} -bind={ip} -config-dir={} {flags}", config.display()))
+        .await
+}
+
+/// Runs a command on the data directory of `agent`.
+pub(super) async fn manage(agent: &Server, line: &str) -> Finished {
+    let data_dir = format!("-data-dir={}", data_file(agent, "").display());
+    let mut arguments: Vec<_> = line.split_whitespace().collect();
+    let command_words = if matches!(arguments[0], "join-secret" | "rotate") { 2 } else { 1 };
+    arguments.insert(command_words, &data_dir);
+    let output = timeout(REPLACEMENT_TIMEOUT, command(program(), &arguments).output()).await;
+    output.expect("the command exits in time").unwrap().into()
+}
+
+fn with_own_ca(pki: &Pki) -> Value {
+    json!({"secure": true, "secure_ca": {"cert_file": pki.pem(CA), "key_file": pki.key(CA)}})
 }
 
 /// Returns the gossip key of the closed cluster that `server` belongs to.
 pub(super) async fn gossip_key(server: &Server) -> String {
-    join_secret(server, &["-gossip-key"]).await.out.trim().to_owned()
+    manage(server, "join-secret gossip-key").await.out.trim().to_owned()
 }
 
 /// Waits until `agent` has exited, and asserts that its secret was refused for `reason` and that it
@@ -55,28 +84,28 @@ async fn security(agent: &Server) -> Value {
 }
 
 /// Asserts that `directory` has `count` files, and that only their owner may read or write them.
-fn assert_private_files(directory: &Path, count: usize) {
-    let mut modes = Vec::new();
-    for entry in fs::read_dir(directory).unwrap() {
-        let permissions = entry.unwrap().metadata().unwrap().permissions();
-        modes.push(permissions.mode() & 0o777);
-    }
-    assert_eq!(modes, vec![0o600; count]);
+async fn assert_private_files(directory: &Path, count: usize) {
+    // There is one more while a file is replaced.
+    wait_until(async || {
+        let mut modes = Vec::new();
+        for entry in fs::read_dir(directory).unwrap() {
+            modes.push(
+                entry.unwrap().metadata().map_or(0, |file| file.permissions().mode() & 0o777),
+            );
+        }
+        modes == vec![0o600; count]
+    })
+    .await;
 }
 
 #[tokio::test]
-async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
+async fn agent_joins_with_a_secret_and_no_secret_is_shown() {
     let cluster = create(&["-bootstrap", "-log-level=trace"]).await;
     let server = &cluster.servers[0];
 
-    // Run the first command that the server has printed, which starts a client agent.
-    let server_log = server.log();
-    let printed =
-        server_log.lines().find_map(|line| line.trim().strip_prefix("herald agent -join")).unwrap();
-    let ip = loopback(CLIENT_HOST);
-    let line = format!("agent -join{printed} -node c -bind {ip} -client {ip} -log-level trace");
-    let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
-    let client = Server::spawn("c", ip, Directory::new(), &arguments);
+    let flag = secret_flag(&server.directory, &secret(server, "client"));
+    let client = cluster.client_with("c", CLIENT_HOST, &[&flag, "-log-level=trace"]);
+    let ip = client.ip;
     wait_for_write(&client).await;
     cluster.wait_for_addresses("consul", &[server.ip]).await;
     // A call over TLS has a span too, whose fields the search for secrets below must cover.
@@ -84,17 +113,21 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
 
     let mut secrets = vec![gossip_key(server).await];
     for role in ["client", "server"] {
-        // A join secret is `herald1.ROLE.GENERATION.MAC.GOSSIP_KEY.CA_CERTIFICATE`. Only the MAC
-        // and the gossip key are confidential.
-        secrets.extend(secret(server, role).split('.').skip(3).take(2).map(str::to_owned));
+        // A join secret is `herald2.ROLE.HOME.CLUSTER.KEY.CA_CERTIFICATE`. Only the key is confidential.
+        secrets.extend(secret(server, role).split('.').nth(4).map(str::to_owned));
     }
-    for agent in [server, &client] {
+    for agent in [&client, server] {
         assert_eq!(security(agent).await, json!({"cluster": "closed"}));
         assert_eq!(run_at(agent, "members").await.err, "");
         let agent_self = agent.get("/v1/agent/self").await.unwrap();
         assert_eq!(agent_self["Stats"]["serf_lan"]["encrypted"], "true");
 
-        let shown = format!("{agent_self}{}{}", agent.log(), join_secret(server, &[]).await.out);
+        let member: Value =
+            serde_json::from_slice(&fs::read(data_file(agent, "secure/member.json")).unwrap())
+                .unwrap();
+        secrets.push(member["secret"].as_str().unwrap().to_owned());
+        let shown =
+            format!("{agent_self}{}{}", agent.log(), manage(server, "join-secret list").await.out);
         assert!(!secrets.iter().any(|secret| shown.contains(secret)));
         assert!(!shown.contains("PRIVATE KEY"));
 
@@ -103,10 +136,10 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
         assert!(!log.contains("is open"), "{log}");
     }
 
-    // Every agent has `ca.pem` and `agent.pem`. A server also has `ca-key.pem`, `generation` and
-    // the two join secrets. `DIR` is the placeholder for the data directory in the printed command.
-    assert_private_files(&data_file(server, "secure"), 6);
-    assert_private_files(&client.directory.0.join("DIR/secure"), 2);
+    // Every agent has `member.json` and three PEM files. The first server also has `ca-key.pem`, the
+    // management token and the two join secrets.
+    assert_private_files(&data_file(server, "secure"), 8).await;
+    assert_private_files(&data_file(&client, "secure"), 4).await;
 }
 
 #[tokio::test]
@@ -121,18 +154,18 @@ async fn agent_without_gossip_enrols_and_saves_no_gossip_key() {
     wait_for_write(&client).await;
     assert_eq!(security(&client).await, json!({"cluster": "closed"}));
     assert!(!data_file(&client, "serf").exists());
-    assert_private_files(&data_file(&client, "secure"), 2);
+    assert_private_files(&data_file(&client, "secure"), 4).await;
 }
 
 #[tokio::test]
 async fn open_cluster_says_so_and_stays_closed_once_secured() {
-    let pki = Pki::empty();
+    let pki = Pki::new().await;
     let flag = pki.config_flag("s", &json!({}));
     let mut cluster = TestCluster::start_with(1, &[&flag]).await;
     let client = cluster.client("c", CLIENT_HOST);
     wait_for_write(&client).await;
 
-    let advice = "`herald agent -server -secure`";
+    let advice = "`herald init -server`";
     for agent in [&cluster.servers[0], &client] {
         assert!(agent.log().contains(advice));
         for command in ["members", "status"] {
@@ -147,12 +180,14 @@ async fn open_cluster_says_so_and_stays_closed_once_secured() {
         assert_eq!(security["cluster"], "open");
         assert!(security["notice"].to_string().contains(advice));
     }
-    assert!(join_secret(&cluster.servers[0], &[]).await.err.contains("in a closed cluster"));
+    assert!(
+        manage(&cluster.servers[0], "join-secret list").await.err.contains("in a closed cluster")
+    );
     drop(client);
 
     let server = &mut cluster.servers[0];
     // Restart twice: first with `secure`, and then without it, which must not reopen the cluster.
-    for settings in [json!({"secure": true}), json!({})] {
+    for settings in [with_own_ca(&pki), json!({})] {
         pki.config_flag("s", &settings);
         server.terminate().await;
         server.start();
@@ -160,12 +195,40 @@ async fn open_cluster_says_so_and_stays_closed_once_secured() {
         assert_eq!(security(server).await["cluster"], "closed");
         assert!(call(server, None, "Status.Ping").await.is_err());
     }
-    // The instructions for joining are printed only by the start that closed the cluster.
-    assert_eq!(server.log().matches("To add an agent").count(), 1);
 }
 
 #[tokio::test]
-async fn rotation_reaches_every_server_and_keeps_the_members() {
+async fn server_that_has_only_the_ca_gets_the_current_gossip_key() {
+    let pki = Pki::new().await;
+    let flag = pki.config_flag("s", &with_own_ca(&pki));
+    let mut cluster = TestCluster::start_with(1, &[&flag]).await;
+    assert_eq!(manage(&cluster.servers[0], "rotate gossip-key").await.code, 0);
+
+    cluster.add(2, &[&flag]);
+
+    wait_for_write(&cluster.servers[1]).await;
+    assert_eq!(gossip_key(&cluster.servers[1]).await, gossip_key(&cluster.servers[0]).await);
+}
+
+#[tokio::test]
+async fn ca_of_a_start_that_has_failed_does_not_stay() {
+    let pki = Pki::new().await;
+    let flag = pki.config_flag("s", &with_own_ca(&pki));
+    let mut server = TestCluster::empty().prepare("s1", 1, &[&flag]);
+    let _port_in_use = std::net::TcpListener::bind((server.ip, 8500)).unwrap();
+
+    server.start();
+    server.wait_for_exit().await;
+
+    assert!(data_file(&server, "node-id").exists());
+    assert!(
+        !data_file(&server, "secure").exists()
+            && !data_file(&server, "serf/local.keyring").exists()
+    );
+}
+
+#[tokio::test]
+async fn revocation_reaches_every_server_and_keeps_the_members() {
     let mut cluster = create(&["-bootstrap-expect=3"]).await;
     let copies = Directory::new();
     let old_server = secret_flag(&copies, &secret(&cluster.servers[0], "server"));
@@ -177,41 +240,30 @@ async fn rotation_reaches_every_server_and_keeps_the_members() {
     let mut member = cluster.client_with("member", CLIENT_HOST, &[&old_client]);
     wait_for_write(&member).await;
 
-    // Change the gossip key first, because the new secrets must carry the current gossip key.
-    let old_key = gossip_key(&cluster.servers[0]).await;
-    let new_key = herald(&["keygen"]).await.out;
-    let address = format!("-http-addr={}:8500", cluster.servers[0].ip);
-    for (action, key) in [("-install", &new_key), ("-use", &new_key), ("-remove", &old_key)] {
-        wait_until(async || herald(&["keyring", &address, action, key.trim()]).await.code == 0)
-            .await;
-    }
-
-    // s3 is down during the rotation of the secrets, and must learn of it afterwards.
+    // s3 is down during the revocation, and must learn of it afterwards.
     cluster.servers[2].terminate().await;
-    assert_eq!(join_secret(&cluster.servers[1], &["-rotate"]).await.code, 0);
+    let server = &cluster.servers[1];
+    for row in manage(server, "join-secret list").await.out.lines().skip(1) {
+        let id = row.split(' ').next().unwrap();
+        assert_eq!(manage(server, &format!("join-secret revoke {id}")).await.code, 0);
+    }
+    let one_use = secret_flag(&copies, &manage(server, "join-secret create -uses 1").await.out);
+    let expired = secret_flag(&copies, &manage(server, "join-secret create -ttl 1ms").await.out);
     cluster.servers[2].start();
 
-    let new_secret = secret(&cluster.servers[1], "client");
-    for server in &cluster.servers {
-        wait_for_log(server, "the join secrets are at generation 1").await;
-        assert_eq!(secret(server, "client"), new_secret);
-    }
-
-    // The old secrets admit no new agent, even with the current gossip key.
-    let encrypt = format!("-encrypt={}", new_key.trim());
-    let mut late_client = cluster.client_with("late", 10, &[&old_client, &encrypt]);
-    assert_refused(&mut late_client, "has been rotated").await;
-    drop(late_client);
-    let mut late_server = cluster.prepare("s4", 4, &[&old_server, &encrypt]);
+    let mut late_server = cluster.prepare("late", 4, &[&old_server]);
+    late_server.set_retry_join(&[cluster.servers[2].ip]);
     late_server.start();
-    assert_refused(&mut late_server, "has been rotated").await;
+    assert_refused(&mut late_server, "is revoked").await;
+    wait_for_write(&cluster.client_with("new", 11, &[&one_use])).await;
+    for (flag, reason) in
+        [(&old_client, "is revoked"), (&one_use, "is used up"), (&expired, "is expired")]
+    {
+        assert_refused(&mut cluster.client_with("late", 10, &[flag]), reason).await;
+    }
+    assert!(!run_at(&cluster.servers[0], "members").await.out.contains("late"));
 
-    let new_client = cluster.client_with("new", 11, &[&secret_flag(&copies, &new_secret)]);
-    wait_for_write(&new_client).await;
-    drop(new_client);
-
-    // An agent that joined before the rotation remains a member across a restart, even if the file
-    // of its secret is gone.
+    // An agent that has joined remains a member across a restart, even without the file of its secret.
     fs::remove_file(old_client.trim_start_matches("-secret=@")).unwrap();
     member.terminate().await;
     member.start();
@@ -220,32 +272,24 @@ async fn rotation_reaches_every_server_and_keeps_the_members() {
 }
 
 #[tokio::test]
-async fn agent_with_an_outdated_secret_is_told_so_and_joins_with_the_new_one() {
+async fn without_acls_the_api_neither_changes_keys_nor_gives_out_the_ca() {
     let cluster = create(&["-bootstrap"]).await;
-    let directory = Directory::new();
     let server = &cluster.servers[0];
-    let file = directory.write("secret", &secret(server, "client"));
+    // This returns once the state has the keys.
+    assert_eq!(manage(server, "join-secret list").await.code, 0);
 
-    // Changing the gossip key makes the copied secret outdated, because a secret contains that key.
-    let old_key = gossip_key(server).await;
-    let new_key = herald(&["keygen"]).await.out;
-    let address = format!("-http-addr={}:8500", server.ip);
-    for (action, key) in [("install", &new_key), ("use", &new_key), ("remove", &old_key)] {
-        let flag = format!("-{action}={}", key.trim());
-        let finished = herald(&["keyring", &address, &flag]).await;
-        assert_eq!(finished.code, 0, "{finished:?}");
-    }
+    let key = herald(&["keygen"]).await.out;
+    let installed = server
+        .http()
+        .send_json(Method::POST, "/v1/operator/keyring", &json!({"Key": key.trim()}))
+        .await;
+    assert!(installed.is_err());
+    assert!(!server.get("/v1/operator/keyring").await.unwrap().to_string().contains(key.trim()));
 
-    let mut client =
-        cluster.client_with("c", CLIENT_HOST, &[&format!("-secret=@{}", file.display())]);
-    wait_for_log(&client, "pass -secret with a current join secret").await;
-    client.kill();
-
-    // `herald join-secret` puts the new gossip key into the server's secret files.
-    join_secret(server, &[]).await;
-    directory.write("secret", &secret(server, "client"));
-    client.start();
-    wait_for_write(&client).await;
+    let file = server.directory.0.join("saved").display().to_string();
+    herald(&["snapshot", "save", &format!("-http-addr={}:8500", server.ip), &file]).await;
+    let refused = init(&cluster.prepare("s2", 2, &[]), &format!("-server -restore {file}")).await;
+    assert!(refused.err.contains("This snapshot has no CA"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -268,22 +312,30 @@ async fn second_datacenter_joins_with_the_secret_for_servers() {
     assert_eq!(first.get("/v1/kv/k?raw").await.unwrap(), 1);
     assert_eq!(client.get("/v1/kv/k?raw").await.unwrap(), 2);
 
-    assert_eq!(join_secret(first, &["-rotate"]).await.code, 0);
-    wait_until(async || secret(&dc2.servers[1], "server") == secret(first, "server")).await;
+    let old_key = gossip_key(first).await;
+    assert_eq!(manage(&dc2.servers[1], "lock-out c").await.code, 0);
+    assert_ne!(gossip_key(first).await, old_key);
+    assert_eq!(gossip_key(&dc2.servers[0]).await, gossip_key(first).await);
+    assert!(client.get("/v1/kv/k").await.is_err());
+    wait_until(async || {
+        first.get("/v1/catalog/node/c?dc=dc2").await.is_ok_and(|node| node.is_null())
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn agent_of_one_cluster_rejects_the_secret_of_another() {
     let mut cluster = TestCluster::empty();
     let pki = Pki::empty();
-    let flag = pki.config_flag("s", &json!({"secure": true}));
+    let flag = pki.config_flag("s", &json!({}));
     let mut own = cluster.prepare("own", 2, &[&flag]);
+    init(&own, "-server").await;
     own.start();
     wait_for_log(&own, "agent running").await;
 
     // `own` has created a closed cluster of its own. Now give it the secret of a second cluster.
     cluster = create(&[]).await;
-    let before = secret(&own, "server");
+    let before = fs::read(data_file(&own, "secure/ca.pem")).unwrap();
     pki.config_flag("s", &json!({"join_secret": secret(&cluster.servers[0], "server").trim()}));
 
     own.terminate().await;
@@ -291,7 +343,7 @@ async fn agent_of_one_cluster_rejects_the_secret_of_another() {
 
     own.wait_for_exit().await;
     assert!(own.log().contains("belongs to another cluster"));
-    assert_eq!(secret(&own, "server"), before);
+    assert_eq!(fs::read(data_file(&own, "secure/ca.pem")).unwrap(), before);
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use herald_pki::enrolment::{Credential, enrol};
 use herald_pki::{Authority, Store};
 use herald_rpc::protocol;
 
-use super::closed::{assert_refused, create, gossip_key, secret, secret_flag};
+use super::closed::{assert_refused, create, gossip_key, manage, secret, secret_flag};
 use super::*;
 
 #[tokio::test]
@@ -21,6 +21,9 @@ async fn gossip_key_opens_no_call() {
     wait_for_log(server, "that agent needs the join secret").await;
     wait_for_log(&client, "c cannot call the server s1").await;
     assert!(client.get("/v1/catalog/nodes").await.is_err());
+    assert!(
+        manage(server, "rotate gossip-key").await.err.contains("do not get the new keys: dc1/c")
+    );
     let anonymous = caller(None);
     assert!(call(server, Some(anonymous.clone()), "Status.Ping").await.is_err());
 
@@ -41,8 +44,7 @@ async fn gossip_key_opens_no_call() {
     // Enrolment itself fails too. `Token(None)` asks anonymously for a certificate of
     // `auto_encrypt`.
     let directory = Directory::new();
-    let no_keyring_file = PathBuf::new();
-    let store = Store::new(directory.0.clone(), no_keyring_file);
+    let store = Store::new(directory.0.clone());
     let result = enrol(address, &anonymous, "c", Credential::Token(None), store).await;
     assert!(result.unwrap_err().to_string().contains("auto_encrypt.allow_tls"));
 }
@@ -53,7 +55,7 @@ async fn secret_for_clients_makes_no_server() {
     let pki = Pki::empty();
     let server = &cluster.servers[0];
     let client_secret = secret(server, "client");
-    // Changing the role in a secret invalidates the secret's MAC.
+    // Servers go by the role with which a secret was created.
     let relabelled = secret_flag(&pki.directory, &client_secret.replace(".client.", ".server."));
     let mut applicant = cluster.prepare("applicant", 2, &[&relabelled]);
     applicant.start();

@@ -1,12 +1,13 @@
 //! TLS on every port of an agent, with certificates that `herald tls` has created.
 
 mod auto_encrypt;
-mod closed;
+pub(crate) mod closed;
 mod cluster;
 mod commands;
 mod dns;
 mod guards;
 mod https;
+mod init;
 mod kinds;
 mod recovery;
 mod restarts;

@@ -5,14 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use futures_util::future::try_join_all;
 use itertools::Itertools;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use herald_config::closed_cluster_store;
-use herald_pki::Role;
+use herald_pki::ClusterCa;
 
 use super::protocol::{Assignment, Report, Request, WORKERS, receive, send};
 use crate::agent::{Agent, Launch};
@@ -48,12 +47,12 @@ pub(super) struct WorkerProcess {
 impl Fleet {
     /// Starts the servers, and workers that have no agents yet.
     pub(super) async fn start(bench: &Bench, size: usize) -> Result<Self> {
-        let cluster = start_servers(bench).await?;
+        let cluster = start_servers(bench)?;
         let leader = cluster.leader().await?;
         let has_acls = async || connect(leader).await?.get("/v1/acl/token/self").await;
         leader.daemon.wait_until(has_acls).await?;
         create_tokens(&mut connect(leader).await?, 0, AGENT_RULES).await?;
-        let data_directory = enrol(bench, &cluster.servers[0]).await?;
+        let data_directory = enrol(bench, &cluster.servers[0])?;
 
         let network = Ipv4Addr::new(127, leader.ip.octets()[1], 128, 0);
         let program = std::env::current_exe()?.display().to_string();
@@ -172,47 +171,50 @@ async fn read_metric(server: &Agent, name: &str) -> Result<u64> {
     number_after(&format!("\nherald_{name} "), &text).context("no such metric")
 }
 
-async fn start_servers(bench: &Bench) -> Result<Cluster> {
+fn start_servers(bench: &Bench) -> Result<Cluster> {
+    let ca = ClusterCa::create()?;
+    let ca_file = bench.new_directory()?.join("ca.pem");
+    std::fs::write(&ca_file, format!("{}{}", ca.certificate, ca.key))?;
+    let secure = format!(
+        r#"-hcl=secure = true secure_ca {{ cert_file = "{0}" key_file = "{0}" }}"#,
+        ca_file.display()
+    );
+
     let ips = (0..3).map(|_| bench.new_address()).collect_vec();
     let mut servers: Vec<Agent> = Vec::new();
     for (number, &ip) in (1..).zip(&ips) {
         // The leader logs failed and unreachable nodes at this level.
-        let flags = ["-server", "-bootstrap-expect=3", "-log-level=info", SERVER_ACL];
+        let flags = ["-server", "-bootstrap-expect=3", "-log-level=info", SERVER_ACL, &secure];
         let mut launch = Launch::new(&format!("s{number}"), &flags);
         launch.ip = Some(ip);
         let others = ips.iter().filter(|other| **other != ip);
         launch.flags.extend(others.map(|other| format!("-retry-join={other}")));
-        launch.flags.push(match servers.first() {
-            Some(first) => secret_flag(first, Role::Server).await?,
-            None => "-secure".to_owned(),
-        });
         servers.push(Agent::spawn(bench, &bench.herald, launch)?);
     }
     Ok(Cluster::from_servers(&bench.herald, servers))
 }
 
-async fn secret_flag(server: &Agent, role: Role) -> Result<String> {
-    let file = closed_cluster_store(&server.data_directory).secret_file(role);
-    let is_written = async || {
-        ensure!(file.exists(), "the join secret is missing");
-        Ok(())
-    };
-    server.daemon.wait_until(is_written).await?;
-    Ok(format!("-secret=@{}", file.display()))
-}
+/// Sets up a client agent, and returns its data directory. It never runs, so it has no node.
+fn enrol(bench: &Bench, server: &Agent) -> Result<PathBuf> {
+    let herald = bench.herald.path.as_str();
+    let server_data = format!("-data-dir={}", server.data_directory.display());
+    let secret = output(&[herald, "join-secret", "create", &server_data])?;
 
-/// Runs a client agent until it has a certificate, and returns its data directory. It has no token,
-/// so it leaves no node behind.
-async fn enrol(bench: &Bench, server: &Agent) -> Result<PathBuf> {
-    let secret = secret_flag(server, Role::Client).await?;
-    let join = format!("-retry-join={}", server.ip);
-    let launch = Launch::new("template", &["-hcl=gossip = false", &join, &secret]);
-    let agent = Agent::spawn(bench, &bench.herald, launch)?;
-    let store = closed_cluster_store(&agent.data_directory);
-    let has_joined = async || {
-        ensure!(store.has_joined(Role::Client), "the agent has no certificate");
-        Ok(())
-    };
-    agent.daemon.wait_until(has_joined).await?;
-    Ok(agent.data_directory)
+    let directory = bench.new_directory()?;
+    let secret_flag = format!("-secret={}", secret.lines().next().context("no secret")?);
+    let join = format!("-join={}", server.ip);
+    let config = format!("-config-dir={}", directory.display());
+    let data = format!("-data-dir={}", directory.display());
+    output(&[
+        herald,
+        "init",
+        "-no-gossip",
+        "-node=template",
+        "-bind=127.0.0.1",
+        &secret_flag,
+        &join,
+        &config,
+        &data,
+    ])?;
+    Ok(directory)
 }
