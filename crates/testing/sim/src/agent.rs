@@ -6,19 +6,23 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use herald_agent::{Agent, ExitReason, StartError};
+use herald_agent::{Agent, ExitReason, StartError, setup};
 use herald_config::{Config, Flags, closed_cluster_store};
 use herald_local::Local;
+use herald_pki::ClusterCa;
 use herald_raft::{Raft, Role};
 use herald_runtime::fs;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
-use herald_store::Reader;
+use herald_store::{Reader, archive};
+use herald_trust::{Files, Keys, Member, stored_keys};
 
+use crate::cluster::PRIMARY;
 use crate::machine::Machine;
 use crate::network::Network;
 use crate::settings::{DATA_DIR, JoinSecrets, raft_directory, settings};
@@ -131,20 +135,38 @@ impl AgentHost {
         self.process.lock().metrics.clone()
     }
 
-    /// Does what `herald join-secret` does on a server of a closed cluster, and reads the secrets.
-    pub(crate) fn read_join_secrets(&self) -> Option<JoinSecrets> {
-        let read = |file: &str| {
-            let text = fs::read_to_string(Path::new(DATA_DIR).join("secure").join(file)).ok()?;
-            Some(text.trim().to_owned())
+    /// Does what `herald init -server` does, with `-restore` if there is a `snapshot`. Returns the join
+    /// secrets that it writes.
+    pub(crate) fn init(&self, snapshot: Option<&[u8]>) -> JoinSecrets {
+        let run = || -> anyhow::Result<JoinSecrets> {
+            let files = files();
+            let config = load_config(&settings(&self.world.cluster, self.number, None))?;
+            let keys = if let Some(snapshot) = snapshot {
+                files.0.write(&files.snapshot_file(), snapshot)?;
+                let state = archive::read(snapshot, archive::MAX_STATE_BYTES)?.decode()?;
+                stored_keys(&state).context("the snapshot has no keys")?
+            } else {
+                Keys::new(ClusterCa::create()?, PRIMARY, None)
+            };
+            setup::found(&config, &files, keys, None)?;
+            let read = |role| {
+                fs::read_to_string(files.secret_file(role)).map(|text| text.trim().to_owned())
+            };
+            Ok(JoinSecrets {
+                server: read(herald_pki::Role::Server)?,
+                client: read(herald_pki::Role::Client)?,
+            })
         };
-        self.machine.administer(|| {
-            closed_cluster_store(Path::new(DATA_DIR)).write_secrets().ok()?;
-            Some(JoinSecrets { server: read("server.secret")?, client: read("client.secret")? })
-        })
+        self.machine.administer(run).expect("an operator's commands meet no fault of the disk")
+    }
+
+    /// Reads the machine's membership in its closed cluster.
+    pub(crate) fn member(&self) -> Option<Member> {
+        self.machine.administer(|| files().load().ok().flatten())
     }
 
     /// Does what a service manager does: notices that the process has ended, and starts it again.
-    /// In a closed cluster, all but the first server wait for `secrets`.
+    /// In a closed cluster, a new machine joins with `secrets`.
     pub(crate) fn supervise(&mut self, secrets: Option<&JoinSecrets>, network: &mut Network) {
         let exit = self.process.lock().exit.take();
         if let Some(reason) = exit {
@@ -163,9 +185,8 @@ impl AgentHost {
         }
 
         self.may_stop_raft |= self.has_io_errors || self.has_damaged_log;
-        let lacks_secret = self.world.cluster.is_closed && self.number > 0 && secrets.is_none();
         let is_due = self.holds == 0 && self.world.now() >= self.next_start;
-        if !self.machine.has_process() && is_due && !lacks_secret {
+        if !self.machine.has_process() && is_due {
             self.start(secrets);
             // The old process's connections linger, and turmoil-net has no `SO_REUSEADDR`.
             network.reset_connections(self.machine.ip);
@@ -263,8 +284,7 @@ impl Process {
         settings: Value,
         signal: oneshot::Receiver<Signal>,
     ) -> anyhow::Result<String> {
-        let variable = ("settings".to_owned(), settings.to_string());
-        let config = Config::load(&Flags { variable: Some(variable), ..Flags::default() })?;
+        let config = load_config(&settings)?;
         let started = Agent::start(&config).await;
         self.state.lock().has_rejected_log = matches!(started, Err(StartError::Raft(_)));
         let agent = started?;
@@ -296,4 +316,13 @@ impl Process {
             Err(_) => Ok("is killed, because it has not stopped in time".to_owned()),
         }
     }
+}
+
+fn load_config(settings: &Value) -> anyhow::Result<Config> {
+    let variable = ("settings".to_owned(), settings.to_string());
+    Ok(Config::load(&Flags { variable: Some(variable), ..Flags::default() })?)
+}
+
+fn files() -> Files {
+    Files(closed_cluster_store(Path::new(DATA_DIR)))
 }

@@ -1,6 +1,7 @@
 //! The agents' machines and the network between them, and the checks that look inside the servers.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use rand::RngExt as _;
@@ -19,7 +20,7 @@ use crate::machine::Machine;
 use crate::network::{Network, endpoints};
 use crate::plan::Event;
 use crate::report::Violation;
-use crate::settings::JoinSecrets;
+use crate::settings::{DATA_DIR, JoinSecrets};
 use crate::world::{PROGRAMS_IP, World, ip_of};
 
 /// How often the servers' states are compared. A digest takes as long as writing a snapshot.
@@ -62,6 +63,7 @@ impl Datacenter {
         for (number, ip) in ips.into_iter().enumerate() {
             hosts.push(AgentHost::new(number, boot(ip), world.clone()));
         }
+        let secrets = world.cluster.is_closed.then(|| hosts[0].init(None));
         let datacenter = Self {
             hosts,
             network,
@@ -74,7 +76,7 @@ impl Datacenter {
             elections: 0,
             restored_at: 0,
             next_repairs: Duration::ZERO,
-            secrets: None,
+            secrets,
             replicas: Replicas::default(),
             next_digests: Duration::ZERO,
             world: world.clone(),
@@ -85,9 +87,6 @@ impl Datacenter {
     /// Lets one tick pass for the network and every agent.
     pub(crate) fn tick(&mut self) {
         let world = &self.world;
-        if world.cluster.is_closed && self.secrets.is_none() && self.hosts[0].server().is_some() {
-            self.secrets = self.hosts[0].read_join_secrets();
-        }
         for host in &mut self.hosts {
             host.supervise(self.secrets.as_ref(), &mut self.network);
         }
@@ -124,6 +123,15 @@ impl Datacenter {
             && is_one_cluster
             && servers.iter().all(is_sound)
             && !hosts.iter().any(AgentHost::is_stopping)
+    }
+
+    /// Replaces a machine by an empty one with the same name and address.
+    pub(crate) fn replace_machine(&mut self, agent: usize) {
+        let host = &mut self.hosts[agent];
+        host.kill();
+        host.wipe(Path::new(DATA_DIR));
+        self.residents.exempt(&host.name);
+        self.world.state().agents[agent].replacements += 1;
     }
 
     /// Returns the highest term that has had a leader.

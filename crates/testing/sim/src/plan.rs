@@ -112,7 +112,8 @@ pub(crate) enum FaultKind {
     Leave,
     /// A server loses its Raft directory, and keeps its node ID.
     WipeLog,
-    /// A machine is replaced by an empty one with the same name and address.
+    /// A machine is replaced by an empty one with the same name and address. In a closed cluster, an
+    /// operator locks the old one out, and creates a join secret for the new one.
     Replace,
     SlowDisk,
     FullDisk,
@@ -134,11 +135,12 @@ pub(crate) enum FaultKind {
     TransferLeader,
     /// An operator saves a snapshot, and restores it when the fault ends.
     Restore,
-    /// An operator replaces the gossip key of a closed cluster.
+    /// An operator replaces the gossip key of a closed cluster, and every other time its CA too.
     RotateGossipKey,
     /// A majority of the servers is lost, and an operator recovers the others with `peers.json`.
     Recover,
-    /// All servers lose their logs, and an operator restores a snapshot onto them.
+    /// All servers lose their logs, and an operator restores a snapshot onto them. In a closed cluster
+    /// with ACLs they lose everything, and the operator uses `herald init -restore`.
     Rebuild,
 }
 

@@ -37,6 +37,9 @@ pub enum Property {
     #[display("memory stays within its limits")]
     MemoryIsBounded,
     /// Holds always.
+    #[display("a machine that is locked out gets no later key")]
+    LockOutsHold,
+    /// Holds always.
     #[display("no agent denies a name that has existed throughout")]
     NamesAreNotDenied,
     /// Holds always.

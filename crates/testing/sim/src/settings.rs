@@ -71,7 +71,12 @@ pub(crate) fn settings(cluster: &Cluster, agent: usize, secrets: Option<&JoinSec
         settings["retry_interval_wan"] = json!("1s");
     }
     if cluster.has_acls {
-        let mut tokens = json!({"agent": agent_token(agent), "dns": DNS_TOKEN});
+        // In a closed cluster, an agent gets these two by joining.
+        let mut tokens = if cluster.is_closed {
+            json!({})
+        } else {
+            json!({"agent": agent_token(agent), "dns": DNS_TOKEN})
+        };
         if agent < cluster.servers {
             tokens["initial_management"] = json!(MANAGEMENT_TOKEN);
         } else if is_server {
@@ -79,12 +84,8 @@ pub(crate) fn settings(cluster: &Cluster, agent: usize, secrets: Option<&JoinSec
         }
         settings["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
     }
-    if cluster.is_closed {
-        match secrets {
-            Some(secrets) if is_server => settings["join_secret"] = json!(secrets.server),
-            Some(secrets) => settings["join_secret"] = json!(secrets.client),
-            None => settings["secure"] = json!(true),
-        }
+    if let Some(JoinSecrets { server, client }) = secrets {
+        settings["join_secret"] = json!(if is_server { server } else { client });
     }
     settings
 }

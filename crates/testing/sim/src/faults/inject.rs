@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
@@ -18,7 +18,7 @@ use crate::machine::{Machine, RareBranches, RunState};
 use crate::network::{Filter, Link};
 use crate::plan::{Fault, FaultKind, MAX_DRIFT_PERCENT};
 use crate::programs::operator::Procedure;
-use crate::settings::{DATA_DIR, raft_directory};
+use crate::settings::raft_directory;
 use crate::shell::Shell;
 use crate::world::{GOSSIP_PORT, RPC_PORT, World, ip_of};
 
@@ -184,15 +184,13 @@ impl Injection<'_> {
                 host.kill();
                 host.wipe(&raft_directory());
             }
-            FaultKind::Replace => {
-                host.kill();
-                host.wipe(Path::new(DATA_DIR));
-                datacenter.residents.exempt(&host.name);
-                self.world.state().agents[self.agent].replacements += 1;
+            // In a closed cluster, this takes an operator.
+            FaultKind::Replace if !self.world.cluster.is_closed => {
+                datacenter.replace_machine(self.agent);
             }
             _ => return None,
         }
-        host.holds += 1;
+        datacenter.hosts[self.agent].holds += 1;
         Some(Effect::Down)
     }
 

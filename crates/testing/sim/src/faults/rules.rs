@@ -47,6 +47,9 @@ impl Situation<'_> {
         if !self.has_formed || procedures.iter().any(|procedure| self.active.contains(procedure)) {
             return false;
         }
+        if self.cluster.is_closed && self.active.contains(&FaultKind::Replace) {
+            return kind == FaultKind::Restore && self.cluster.datacenter(agent) == PRIMARY;
+        }
         let are_others_intact = self.damaged.is_none_or(|damaged| damaged == agent);
         let can_lose_log =
             is_server && !is_only_server && self.is_at_full_strength && are_others_intact;

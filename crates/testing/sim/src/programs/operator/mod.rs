@@ -1,15 +1,14 @@
 //! The procedures of `docs/operating.md`. A plan schedules them like faults.
 
-use std::collections::BTreeMap;
+mod closed_cluster;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use data_encoding::BASE64;
 use futures_util::FutureExt as _;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -25,7 +24,6 @@ use crate::settings::{DATA_DIR, raft_directory};
 use crate::shell::Shell;
 use crate::world::{RPC_PORT, World, ip_of};
 
-const KEYRING_PATH: &str = "/v1/operator/keyring";
 /// How long the operator repeats a step that must succeed. All faults end long before that.
 const STEP_LIMIT: Duration = Duration::from_secs(240);
 
@@ -47,18 +45,12 @@ struct Operator {
 enum StepError {
     #[error(transparent)]
     Call(#[from] CallError),
-    #[error("not all agents have followed: {0:?}")]
-    Keyring(Vec<PoolKeys>),
+    #[error(transparent)]
+    Command(#[from] herald_trust::Failure),
+    #[error("{0} lacks the current keys")]
+    Keys(String),
     #[error("not all servers vote again")]
     Voters,
-}
-
-/// How many members of a gossip pool have each key.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct PoolKeys {
-    keys: BTreeMap<String, usize>,
-    primary_keys: BTreeMap<String, usize>,
 }
 
 impl Procedure {
@@ -68,7 +60,11 @@ impl Procedure {
         let steps = match fault.kind {
             FaultKind::TransferLeader => operator.transfer_leader().boxed(),
             FaultKind::Restore => operator.save_and_restore().boxed(),
-            FaultKind::RotateGossipKey => operator.rotate_gossip_key().boxed(),
+            FaultKind::RotateGossipKey => operator.rotate_keys().boxed(),
+            FaultKind::Replace => operator.replace_machine().boxed(),
+            FaultKind::Rebuild if world.cluster.is_closed && world.cluster.has_acls => {
+                operator.init_from_snapshot().boxed()
+            }
             FaultKind::Recover => operator.recover().boxed(),
             FaultKind::Rebuild => operator.rebuild().boxed(),
             _ => return None,
@@ -104,38 +100,6 @@ impl Operator {
         let archive = self.call(Method::GET, "/v1/snapshot", Bytes::new()).await?;
         sleep(self.fault.duration).await;
         self.call(Method::PUT, "/v1/snapshot", archive).await.map(drop)
-    }
-
-    /// Installs a new key, makes it the primary one, and puts it into the join secrets.
-    async fn rotate_gossip_key(self) -> Result<(), StepError> {
-        let key = BASE64.encode(&self.fault.seed.to_be_bytes().repeat(4));
-        self.repeat(|| self.change_keyring(Method::POST, &key)).await?;
-        self.repeat(|| self.change_keyring(Method::PUT, &key)).await?;
-        let renew_secrets = |datacenter: &mut Datacenter| {
-            datacenter.secrets = datacenter.hosts[0].read_join_secrets();
-        };
-        self.shell.run(renew_secrets).await;
-        Ok(())
-    }
-
-    /// Installs a key with POST, or uses it with PUT, and checks that this has reached every agent.
-    /// The request itself succeeds without the agents that are failed. Agents without gossip have no
-    /// keyring.
-    async fn change_keyring(&self, method: Method, key: &str) -> Result<(), StepError> {
-        self.call(method.clone(), KEYRING_PATH, json!({"Key": key}).to_string().into()).await?;
-
-        let pools: Vec<PoolKeys> = Client::new(&self.world, self.agent).get(KEYRING_PATH).await?;
-        let mut members = 0;
-        for pool in &pools {
-            let keys = if method == Method::POST { &pool.keys } else { &pool.primary_keys };
-            members += keys.get(key).unwrap_or(&0);
-        }
-        let cluster = &self.world.cluster;
-        let wan_members = (0..cluster.agents()).filter(|agent| cluster.is_server(*agent)).count();
-        if members != cluster.agents() - cluster.without_gossip.len() + wan_members {
-            return Err(StepError::Keyring(pools));
-        }
-        Ok(())
     }
 
     /// Loses a majority of the servers, and recovers the others. The lost ones return with their logs.
