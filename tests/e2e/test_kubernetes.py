@@ -367,7 +367,8 @@ def test_chart_forms_a_cluster_whose_servers_are_replaced_without_a_failed_looku
     assert anonymous.get("catalog/services") == {}
     assert anonymous.request("PUT", "kv/a", "").status == 403
 
-    joining = f"-retry-join={addresses[1]}", "-retry-interval=1s", "-secret=@herald-server-2/secure/client.secret"
+    Path("client.secret").write_text(run(HERALD, "join-secret", "create", "-data-dir=herald-server-2"))
+    joining = f"-retry-join={addresses[1]}", "-retry-interval=1s", "-secret=@client.secret"
     client = Agent("c1", "127.0.2.1", *joining).start()
     eventually("a client agent has joined with the secret", lambda: client.get("status/leader"))
 
