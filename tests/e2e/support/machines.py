@@ -19,13 +19,19 @@ def boot(root, release):
     """
     run("cp", "-a", debian(), root)
     run("cp", "-r", release, root / "srv/release")
+    shell, _ = boot_in_place(root)
+    shell.execute("cd /srv/release")
+    return shell
+
+
+def boot_in_place(root, wrapper=()):
+    """Boots the system in `root` through the command `wrapper`. Returns a shell on it, and the PID of its systemd."""
     flags = "--boot", "--quiet", "--register=no", "--keep-unit", "--console=passive", "--resolv-conf=off"
-    nspawn = subprocess.Popen(["systemd-nspawn", *flags, "--directory", root], stdin=subprocess.DEVNULL)
+    nspawn = subprocess.Popen([*wrapper, "systemd-nspawn", *flags, "--directory", root], stdin=subprocess.DEVNULL)
     init = eventually("systemd starts", lambda: run("pgrep", "-x", "-P", nspawn.pid, "systemd"))
     shell = Shell(["nsenter", "--target", init, "--all", "bash"], env={"PATH": "/usr/local/bin:/usr/sbin:/usr/bin"})
     eventually("the machine has booted", lambda: shell.execute("systemctl is-active multi-user.target").status == 0)
-    shell.execute("cd /srv/release")
-    return shell
+    return shell, int(init)
 
 
 def use_private_docker():
