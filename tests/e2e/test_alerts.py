@@ -109,6 +109,7 @@ def test_snapshots_that_cannot_be_written():
     numbers = itertools.count()
     expect_alert("HeraldSnapshotsFail", lambda: server.put("kv/a", str(next(numbers))))
     expect_alert("HeraldAgentProblem", kind="raft")
+    expect_problem(client_agent().start(), "a snapshot has failed")
 
 
 @pytest.mark.parametrize(("reserve", "alert"), [(1 << 20, "HeraldDiskLow"), (0, "HeraldDiskFull")])
