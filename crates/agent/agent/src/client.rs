@@ -5,6 +5,7 @@
 //! A server tracks the other servers in the same way, so that it can ask them to confirm that they
 //! have applied a drain (the removal of an instance from lookups).
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use herald_presence::{Presence, SyncKind};
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::{Reader, open_client};
-use herald_types::{Datacenter, Member, MemberStatus};
+use herald_types::{Datacenter, Member, MemberStatus, NodeId};
 
 use crate::peers::Peers;
 
@@ -199,7 +200,9 @@ struct ServerAddresses {
     alive: Vec<SocketAddr>,
     /// Addresses of failed servers, except those that an alive server now uses.
     failed: Vec<SocketAddr>,
-    /// Whether `alive` differs from the previous call of `on_change` (see `watch_servers`).
+    /// The IDs of the alive servers. A new machine may take an address before gossip misses the old one.
+    ids: HashSet<NodeId>,
+    /// Whether `alive` or `ids` differs from the previous call of `on_change` (see `watch_servers`).
     alive_changed: bool,
     /// Whether a Consul server is alive.
     has_consul: bool,
@@ -228,7 +231,7 @@ fn watch_servers(
         let mut previous = ServerAddresses::default();
         loop {
             let mut current = server_addresses(&lan.members(), &datacenter);
-            current.alive_changed = current.alive != previous.alive;
+            current.alive_changed = current.alive != previous.alive || current.ids != previous.ids;
             // Most member changes concern client agents, and need no callback.
             if current.alive_changed
                 || current.failed != previous.failed
@@ -253,7 +256,12 @@ fn server_addresses(members: &[Member], datacenter: &Datacenter) -> ServerAddres
         .iter()
         .any(|member| member.status == MemberStatus::Alive && is_non_herald_server(&member.tags));
     let pool_size = members.len().next_power_of_two();
-    ServerAddresses { alive, failed, alive_changed: false, has_consul, pool_size }
+    let ids = members
+        .iter()
+        .filter(|member| member.status == MemberStatus::Alive)
+        .filter_map(|member| Server::from_member(member)?.id)
+        .collect();
+    ServerAddresses { alive, failed, ids, alive_changed: false, has_consul, pool_size }
 }
 
 /// Returns the RPC addresses of the servers of `datacenter` that have `status`.
@@ -324,5 +332,17 @@ mod tests {
         };
         assert_eq!(current.alive, addresses(&[8300, 8302]));
         assert_eq!(current.failed, addresses(&[8303]));
+    }
+
+    #[test]
+    fn new_machine_at_the_same_address_is_told_apart() {
+        let [old, new] = [1, 2].map(|number| {
+            let mut server = member("8300", "dc1", MemberStatus::Alive);
+            let id = format!("00000000-0000-0000-0000-00000000000{number}");
+            Arc::make_mut(&mut server.tags).insert("id".to_owned(), id);
+            server_addresses(&[server], &"dc1".parse().unwrap())
+        });
+        assert_eq!(old.alive, new.alive);
+        assert_ne!(old.ids, new.ids);
     }
 }
