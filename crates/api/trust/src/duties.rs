@@ -13,7 +13,7 @@ use crate::keys::{Keys, Stage};
 use crate::member::Member;
 use crate::protocol::Failure;
 use crate::registrar::Registrar;
-use crate::tables::{keys_scope, stored_keys};
+use crate::tables::{Machine, Row as _, keys_scope, stored_keys};
 
 /// How often a server tries to store its own record, which its DNS may be waiting for.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -28,6 +28,7 @@ pub fn start_duties(registrar: &Arc<Registrar>, tasks: &Tasks) {
     if registrar.installer.member().is_home_server() {
         tasks.spawn_named("machine-records", maintain_records(Arc::clone(registrar)));
         tasks.spawn_named("stored-keys", follow_stored_keys(Arc::clone(registrar)));
+        tasks.spawn_named("restored-nodes", evict_after_restores(Arc::clone(registrar)));
         tasks.spawn_named("key-stages", advance_stages(Arc::clone(registrar)));
     }
 }
@@ -154,6 +155,32 @@ async fn evict(registrar: Arc<Registrar>) {
         }
         for node in keys.evicted.iter().filter_map(|name| name.strip_prefix(&prefix)) {
             remove_node(&registrar, node, keys.stage).await;
+        }
+    }
+}
+
+/// As the leader, removes what a restore has brought back of machines that are locked out.
+async fn evict_after_restores(registrar: Arc<Registrar>) {
+    let reader = &registrar.reader;
+    let prefix = format!("{}/", registrar.api.datacenter());
+    // A restore wakes every watcher.
+    let mut changes = reader.watch(&keys_scope());
+    let mut handled = reader.peek(|state| state.cluster.restored_at());
+    loop {
+        changes.changed().await;
+        let restored_at = reader.peek(|state| state.cluster.restored_at());
+        if restored_at == handled {
+            continue;
+        }
+        handled = restored_at;
+        let Some(keys) = stored_keys(&reader.state()) else {
+            continue;
+        };
+        for name in keys.server.lock_outs.keys() {
+            let has_successor = Machine::find(&reader.state(), name).is_some();
+            if !has_successor && let Some(node) = name.strip_prefix(&prefix) {
+                remove_node(&registrar, node, Stage::Settled).await;
+            }
         }
     }
 }
