@@ -134,6 +134,10 @@ impl Server {
 struct CreateOptions {
     #[command(flatten)]
     local: Server,
+    /// Node name that a client agent may take from an earlier machine that has left, or a prefix such
+    /// as `worker-*`. Default: none.
+    #[arg(long, value_name = "name")]
+    replace: Option<String>,
     /// Admit servers instead of client agents. A server gets the CA's key and every token.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     server: bool,
@@ -156,6 +160,7 @@ fn create(options: &CreateOptions) -> Result<()> {
     let secret = options.local.member()?.new_join_secret(role);
     let mut terms = secret.terms(ttl);
     terms.uses_left = options.uses;
+    terms.replaces.clone_from(&options.replace);
     if !options.service.is_empty() {
         terms.services.clone_from(&options.service);
     }
@@ -276,6 +281,12 @@ pub(super) fn lock_out(options: &LockOutOptions) -> Result<()> {
     let reply = options.local.execute(&command)?;
     print(&format!("Locked out {node}.\n"));
     print_revoked(&reply);
+    if !reply.siblings.is_empty() {
+        let names = first_names(&reply.siblings);
+        print(&format!(
+            "These have joined with the same secret, newest first: {names}. Lock out any that you do not know.\n"
+        ));
+    }
     if !reply.strangers.is_empty() {
         eprintln!("{}", describe_strangers(&reply));
     }
@@ -297,11 +308,13 @@ pub(super) fn lock_out(options: &LockOutOptions) -> Result<()> {
 }
 
 fn describe_strangers(reply: &Reply) -> String {
-    let count = reply.strangers.len();
-    let names = escape(&reply.strangers[..count.min(MAX_NAMED_MEMBERS)].join(", ")).into_owned();
-    format!(
-        "Members that have not joined with a secret do not get the new keys: {names} ({count} in all)."
-    )
+    let names = first_names(&reply.strangers);
+    format!("Members that have not joined with a secret do not get the new keys: {names}.")
+}
+
+fn first_names(names: &[String]) -> String {
+    let count = names.len();
+    format!("{} ({count} in all)", escape(&names[..count.min(MAX_NAMED_MEMBERS)].join(", ")))
 }
 
 /// The flags of both rotations.

@@ -216,6 +216,11 @@ async fn machine_that_is_locked_out_stays_out_after_a_restore_and_a_restart() {
     let mut setup = Setup::new().await;
     let stolen = setup.add("stolen", 9, "").await;
     let other = setup.add("other", 10, "").await;
+    // Without a node ID, the entry looks like that of an external node, which a restore brings back.
+    let silent = machine("silent", 11, &[]);
+    assert_eq!(init(&silent, &setup.join_flags(&secret(&setup.server, "client"))).await.code, 0);
+    let entry = json!({"Node": "silent", "Address": "192.0.2.1", "Service": {"Service": "stolen"}});
+    with_stolen_token(&setup.server, &silent).put("/v1/catalog/register", &entry).await.unwrap();
     let snapshot = other.directory.0.join("saved").display().to_string();
     setup.wait_for_success(&other, &format!("snapshot save {snapshot}")).await;
     let old_key = gossip_key(&setup.server).await;
@@ -223,6 +228,8 @@ async fn machine_that_is_locked_out_stays_out_after_a_restore_and_a_restart() {
     let finished = manage(&setup.server, "lock-out stolen").await;
 
     assert!(finished.code == 0 && finished.out.contains("Revoked the join secret"), "{finished:?}");
+    assert!(finished.out.contains("newest first: silent, other (2 in all)"), "{finished:?}");
+    assert_eq!(manage(&setup.server, "lock-out silent").await.code, 0);
     assert!(setup.server.log().contains("that machine has been locked out"));
     wait_for_log(&stolen, "this machine has been locked out").await;
     let new_key = gossip_key(&setup.server).await;
@@ -232,6 +239,7 @@ async fn machine_that_is_locked_out_stays_out_after_a_restore_and_a_restart() {
     wait_until(async || !setup.cli(&other, "catalog nodes").await.out.contains("stolen")).await;
 
     setup.wait_for_success(&other, &format!("snapshot restore {snapshot}")).await;
+    wait_for_instances(&setup.server, "stolen", 0).await;
     setup.server.terminate().await;
     setup.server.start();
 

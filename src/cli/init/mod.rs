@@ -67,7 +67,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if is_new && files.token_file().exists() {
         let path = files.token_file();
         print(&format!(
-            "\nThe management token is in {}. Keep a copy elsewhere.\n",
+            "\nThe management token is in this file. Keep a copy elsewhere.\n\n    export HERALD_HTTP_TOKEN_FILE={}\n",
             path.display()
         ));
     }
@@ -146,7 +146,9 @@ impl Source {
                 let report = |reason: &str| eprintln!("Waiting to join: {}", escape(reason));
                 let member =
                     block_on(setup::join(config, files, &secret, options.timeout, report))??;
-                print(&format!("Joined the cluster as {node}.\n"));
+                print(&format!(
+                    "Joined the cluster as {node}. Delete the secret from this machine.\n"
+                ));
                 Ok(member)
             }
             Self::Snapshot { archive, keys, has_tokens } => {
@@ -208,7 +210,7 @@ fn instructions(config: &Config, files: &Files) -> String {
     let directory = files.0.directory().display();
     format!(
         "\nTo add a machine within 24 hours, copy a secret from {directory} to it, and run there:\n\n    \
-         herald init -server -join {host} -secret @server.secret\n    \
-         herald init -join {host} -secret @client.secret\n"
+         herald init -server -join {host} -secret @server.secret  # a server, which gets every key\n    \
+         herald init -join {host} -secret @client.secret          # a client agent\n"
     )
 }

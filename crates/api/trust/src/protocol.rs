@@ -111,6 +111,8 @@ pub struct Reply {
     pub secrets: Vec<Terms>,
     /// The machines that it has listed or locked out.
     pub machines: Vec<Identity>,
+    /// The other nodes that have joined with the secret of one that it has locked out, newest first.
+    pub siblings: Vec<String>,
     /// The alive gossip members that have not joined as machines, and so cannot follow new keys.
     pub strangers: Vec<String>,
     /// The version of the keys afterwards.

@@ -65,6 +65,9 @@ pub struct Terms {
     pub uses_left: Option<u32>,
     /// The services that its agents may register. A name that ends in `*` is a prefix.
     pub services: Vec<String>,
+    /// The node name that a client agent may take from an earlier machine. One that ends in `*` is a
+    /// prefix.
+    pub replaces: Option<String>,
     /// Whether an operator has revoked it.
     pub is_revoked: bool,
 }
@@ -111,6 +114,7 @@ impl JoinSecret {
             expires: expires.as_millis().try_into().unwrap_or(u64::MAX),
             uses_left: None,
             services: vec!["*".to_owned()],
+            replaces: None,
             is_revoked: false,
         }
     }
@@ -143,6 +147,16 @@ impl Terms {
     /// Returns the ID by which operators refer to the secret.
     pub fn id(&self) -> &str {
         short_id(&self.digest)
+    }
+
+    pub(crate) fn may_replace(&self, node: &str) -> bool {
+        let Some(pattern) = &self.replaces else {
+            return false;
+        };
+        match pattern.strip_suffix('*') {
+            Some(prefix) => node.to_ascii_lowercase().starts_with(&prefix.to_ascii_lowercase()),
+            None => node.eq_ignore_ascii_case(pattern),
+        }
     }
 
     /// Returns why the secret admits no machine at the time `now`, as in `expired`.

@@ -5,6 +5,7 @@ use herald_store::catalog::{Deregistration, Operation};
 use herald_types::NodeName;
 
 use super::{Registry, node_status, refuse};
+use crate::identity::Identity;
 use crate::keys::machine_name;
 use crate::protocol::{Command, Failure, NodeStatus, Origin, Reply};
 use crate::secret::Terms;
@@ -104,9 +105,18 @@ impl Registry<'_> {
                     reply.secrets.push(self.revoke(terms));
                 }
             }
+            reply.siblings = self.siblings(&holder);
             reply.machines.push(holder);
         }
         Ok(reply)
+    }
+
+    /// A thief may have used the machine's secret to join under further names.
+    fn siblings(&self, machine: &Identity) -> Vec<String> {
+        let mut others: Vec<_> = Machine::all(self.state).map(|row| row.identity).collect();
+        others.retain(|other| other.secret_id == machine.secret_id && other != machine);
+        others.sort_by_key(|other| other.joined);
+        others.into_iter().rev().map(|other| other.node).collect()
     }
 
     fn revoke(&mut self, mut terms: Terms) -> Terms {

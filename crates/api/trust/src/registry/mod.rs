@@ -121,7 +121,7 @@ impl<'a> Registry<'a> {
                 "the join secret is {end}: run `herald join-secret create` on a server"
             ));
         }
-        self.require_free_name(&identity, holder.as_ref(), origin)?;
+        self.require_free_name(&identity, holder.as_ref(), &terms, origin)?;
         self.require_space()?;
         let locked_until = self.keys.server.lock_outs.get(&name).copied();
         if let Some(earlier) = locked_until.max(holder.map(|holder| holder.joined)) {
@@ -248,11 +248,13 @@ impl<'a> Registry<'a> {
         Ok(())
     }
 
-    /// A name is free once its node has left. A server may also replace a node that has failed.
+    /// A client agent gets the name of a node that has left only if its secret says so. A server may
+    /// also replace a node that has failed.
     fn require_free_name(
         &self,
         identity: &Identity,
         holder: Option<&Identity>,
+        terms: &Terms,
         origin: &Origin,
     ) -> Result<(), Failure> {
         let Identity { node, datacenter, role, .. } = identity;
@@ -276,6 +278,13 @@ impl<'a> Registry<'a> {
         }
         if holder.is_some_and(|holder| holder.role == Role::Server) {
             return refuse(format!("the name {node} belongs to a server"));
+        }
+        // The catalog proves nothing, because whoever has the gossip key can make a node leave it.
+        if holder.is_some() && !terms.may_replace(node) {
+            return refuse(format!(
+                "the name {node} is taken: choose another, or use a secret from \
+                 `herald join-secret create -replace {node}`"
+            ));
         }
         if origin.node != NodeStatus::Absent {
             return refuse(format!(

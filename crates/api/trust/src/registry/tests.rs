@@ -173,18 +173,23 @@ fn last_use_goes_to_one_machine_which_may_ask_again() {
 }
 
 #[test]
-fn name_passes_to_a_client_once_it_has_left_and_to_a_server_once_it_has_failed() {
+fn name_passes_to_a_client_only_by_permission_and_to_a_server_once_it_has_failed() {
     let mut cluster = Cluster::new();
     let old = cluster.join("a", Role::Client).unwrap();
     cluster.origin.node = NodeStatus::Alive;
     assert!(matches!(cluster.join("s2", Role::Server), Err(Failure::Unavailable(_))));
     cluster.origin.node = NodeStatus::Failed;
     cluster.join("s2", Role::Server).unwrap();
-    assert_refused(cluster.join("A", Role::Client), "is taken");
+    let secret = cluster.first.new_join_secret(Role::Client);
+    let terms = Terms { replaces: Some("a*".to_owned()), ..secret.terms(DEFAULT_TTL) };
+    assert!(terms.may_replace("Ab") && !terms.may_replace("ba"));
+    cluster.execute(&Command::CreateSecret(terms)).unwrap();
+    assert_refused(cluster.join_with(&secret.key, "A", Role::Client), "force-leave A");
 
     cluster.origin.node = NodeStatus::Absent;
     assert_refused(cluster.join("s2", Role::Client), "belongs to a server");
-    let new = cluster.join("A", Role::Client).unwrap();
+    assert_refused(cluster.join("A", Role::Client), "-replace A");
+    let new = cluster.join_with(&secret.key, "A", Role::Client).unwrap();
 
     assert!(cluster.has_tokens(&new) && !cluster.has_tokens(&old));
     assert_refused(cluster.renew(&old), "another machine has since joined");
