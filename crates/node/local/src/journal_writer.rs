@@ -43,6 +43,8 @@ pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
 const MAX_BATCH_LEN: usize = 512;
 /// Maximum delay before check results are written.
 const FLUSH_DELAY: Duration = Duration::from_secs(1);
+/// How often the disk is tried again after it has rejected a registration.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The source of this task's entry in the agent's list of problems.
 const PROBLEM_SOURCE: &str = "journal";
 
@@ -125,6 +127,7 @@ impl JournalWriter {
     async fn run(mut self, mut queue: mpsc::Receiver<QueuedChange>, stopping: CancellationToken) {
         // When the next deferred write is due; `None` if none is scheduled.
         let mut flush_at = None;
+        let mut probe_at = None;
         loop {
             tokio::select! {
                 Some(first) = queue.recv() => {
@@ -134,7 +137,15 @@ impl JournalWriter {
                     {
                         batch.push(next);
                     }
-                    self.commit_batch(batch).await;
+                    if self.commit_batch(batch).await.is_err() {
+                        probe_at = Some(clock::now() + PROBE_INTERVAL);
+                    }
+                }
+                // Only a write ends the problem, and the rejected caller may never try again.
+                () = super::sleep_until(probe_at) => {
+                    let snapshot = self.shared.core().all_registrations();
+                    let probed = self.write(|files| files.rewrite_registrations(snapshot)).await;
+                    probe_at = probed.is_err().then(|| clock::now() + PROBE_INTERVAL);
                 }
                 // A TTL report is waiting: write at once, and retry later if that fails.
                 () = self.shared.report_wake.notified() => {
@@ -159,7 +170,7 @@ impl JournalWriter {
     }
 
     /// Writes a batch of changes, applies them, and replies to their callers.
-    async fn commit_batch(&self, batch: Vec<QueuedChange>) {
+    async fn commit_batch(&self, batch: Vec<QueuedChange>) -> Result<(), PersistError> {
         let BatchPlan { lines, rejections } = self.plan_batch(&batch);
         let records: Vec<Record> = lines.iter().flatten().cloned().collect();
         let write_result = if records.is_empty() { Ok(()) } else { self.write_batch(lines).await };
@@ -191,6 +202,7 @@ impl JournalWriter {
         if write_result.is_ok() {
             self.shared.core().reconcile_written(&records);
         }
+        write_result
     }
 
     /// Plans all changes of a batch against the same state.

@@ -178,6 +178,27 @@ impl JournalFiles {
         Self::append_to(&mut self.checks, &mut self.stored_ids, lines, snapshot)
     }
 
+    /// Replaces the registrations with `snapshot`.
+    ///
+    /// # Errors
+    /// Fails if they cannot be written.
+    pub(super) fn rewrite_registrations(&mut self, snapshot: Vec<Record>) -> Result<(), FileError> {
+        Self::rewrite(&mut self.registrations, &mut self.stored_ids, snapshot)
+    }
+
+    fn rewrite(
+        journal: &mut Journal,
+        stored_ids: &mut StoredIds,
+        snapshot: Vec<Record>,
+    ) -> Result<(), FileError> {
+        // The snapshot may contain entries that were never appended, because their deferred
+        // write is still to come. Note their IDs, or their removal would be skipped.
+        for record in &snapshot {
+            stored_ids.apply(record);
+        }
+        journal.rewrite(snapshot)
+    }
+
     fn append_to(
         journal: &mut Journal,
         stored_ids: &mut StoredIds,
@@ -186,13 +207,7 @@ impl JournalFiles {
     ) -> Result<(), FileError> {
         // Compact before appending: the snapshot does not contain the new registrations yet.
         if journal.needs_rewrite() {
-            let records = snapshot();
-            // The snapshot may contain entries that were never appended, because their deferred
-            // write is still to come. Note their IDs, or their removal would be skipped.
-            for record in &records {
-                stored_ids.apply(record);
-            }
-            let rewritten = journal.rewrite(records);
+            let rewritten = Self::rewrite(journal, stored_ids, snapshot());
             // After a failed rewrite the old file is still usable, unless a failed write has left
             // it in an unknown state. In that case the append below fails.
             if let Err(error) = rewritten {
