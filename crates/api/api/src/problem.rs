@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use herald_types::NodeName;
-use herald_types::excerpt::truncate_utf8;
+use herald_types::excerpt::ellipsize;
 
 use crate::wire::record;
 
@@ -107,7 +107,7 @@ impl ProblemKind {
     pub fn problem(self, text: &str) -> Problem {
         Problem {
             kind: <&str>::from(self).to_owned(),
-            text: truncate_utf8(text, MAX_TEXT_BYTES).to_owned(),
+            text: ellipsize(text, MAX_TEXT_BYTES).into_owned(),
             fix: self.fix().to_owned(),
             ..Problem::default()
         }
