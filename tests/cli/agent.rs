@@ -371,7 +371,7 @@ async fn configured_services_and_initially_failing_checks_are_logged() {
     let mut agent = AgentProcess::start(program(), &["-dev", &file]).await;
     agent
         .wait_for_lines(&[
-            &["[INFO]", "service registered", "my_app"],
+            &["[INFO]", "loaded this node's services and checks", "services=1", "checks=1"],
             &["[WARN]", "my_app", "use my-app instead"],
             &["[WARN]", "alive", "check is now critical", "connection refused"],
         ])

@@ -99,6 +99,10 @@ impl Core {
         // of a service that the files define. They can be restored only now that the service
         // exists.
         self.finish_restore(now);
+        if !self.has_loaded_files {
+            self.has_loaded_files = true;
+            log::state_loaded(self.state.services.len(), self.state.checks.len());
+        }
         Ok(())
     }
 
@@ -375,7 +379,12 @@ impl Core {
             // Retain the current service, which may have adopted tags from the catalog.
             Some(existing) if is_unchanged => Arc::clone(existing),
             existing => {
-                log::service_registered(existing.map(Arc::as_ref), &service);
+                let replaced = existing.map(Arc::as_ref);
+                if self.has_loaded_files {
+                    log::service_registered(replaced, &service);
+                } else {
+                    log::service_loaded(replaced, &service);
+                }
                 self.state.services.insert(id.clone(), Arc::clone(&service));
                 // Sync retained checks too: the catalog may have lost the service, and its checks
                 // with it.

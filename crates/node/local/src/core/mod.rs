@@ -85,6 +85,8 @@ pub(super) struct Core {
     generation: u64,
     /// The entries that come from configuration files.
     files: FileEntries,
+    /// Whether the files have been loaded once, so that the next load is a reload.
+    has_loaded_files: bool,
     /// The entries that have yet to be written to the journal on disk.
     unsaved: UnsavedChanges,
     /// The drains whose service registered again during the hold time. They end when that time is
@@ -115,6 +117,7 @@ impl Core {
             pending,
             generation: 0,
             files: FileEntries::default(),
+            has_loaded_files: false,
             unsaved: UnsavedChanges::default(),
             expiring_drains: BTreeSet::new(),
             service_tokens: BTreeMap::new(),

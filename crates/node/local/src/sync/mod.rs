@@ -115,8 +115,11 @@ impl Syncer {
                 Ok(()) => {
                     has_synced = true;
                     log_capacity_event(deferred.finish_round(&self.config));
-                    failure_log
-                        .succeeded(|| tracing::info!("syncing to the catalog succeeded again"));
+                    // After a rejection, only the full sync that follows shows whether it lasts.
+                    let needs_full_sync = self.shared.core().pending().needs_full_sync;
+                    if !needs_full_sync {
+                        failure_log.succeeded(|| tracing::info!("{}", rejected.recovery_message()));
+                    }
                     if is_full_sync {
                         full_sync_at = clock::now() + self.full_sync_delay();
                     }

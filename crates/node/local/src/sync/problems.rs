@@ -88,6 +88,14 @@ impl RejectedEntries {
         kinds.into_iter().filter_map(|kind| self.problem(kind))
     }
 
+    /// Returns the log message for a round that has completed after failed ones.
+    pub(super) fn recovery_message(&self) -> String {
+        match self.0.len() {
+            0 => "syncing to the catalog succeeded again".to_owned(),
+            count => format!("the servers respond, but refuse {count} of this node's entries"),
+        }
+    }
+
     fn problem(&self, kind: ProblemKind) -> Option<Problem> {
         let rejections: Vec<_> = self.0.values().filter(|entry| entry.kind == kind).collect();
         let (Rejection { description, error, .. }, others) = rejections.split_first()?;
@@ -132,6 +140,16 @@ mod tests {
 
         rejected.update(&work, true, RejectedEntries::default());
         assert!(texts(&rejected).is_empty());
+    }
+
+    #[test]
+    fn sync_is_not_logged_as_a_success_while_entries_are_refused() {
+        let mut rejected = RejectedEntries::default();
+        assert_eq!(rejected.recovery_message(), "syncing to the catalog succeeded again");
+
+        rejected.add(&removal("db"), &DENIED, false);
+        let expected = "the servers respond, but refuse 1 of this node's entries";
+        assert_eq!(rejected.recovery_message(), expected);
     }
 
     #[test]

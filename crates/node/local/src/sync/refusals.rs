@@ -119,6 +119,9 @@ impl RefusalRetry {
 
     /// Records a full sync in which nothing was refused.
     pub(super) fn clear(&mut self) {
+        if !self.logged.is_empty() {
+            tracing::info!("this agent no longer lacks permission to sync any of its entries");
+        }
         *self = Self::default();
     }
 
