@@ -363,7 +363,10 @@ impl Observer {
                 status.mark_stuck(since);
             }
             if status.leader != published.leader {
-                self.log_leader(&status);
+                self.record_leader_change(&status);
+            }
+            if let Some(name) = new_leader_name(published, &status) {
+                tracing::info!("server {name} is the leader, term {}", status.term);
             }
 
             let is_unchanged = status.role == published.role
@@ -381,26 +384,50 @@ impl Observer {
         });
     }
 
-    /// Logs a change of leader. Elections are rare, and are the first thing that an operator looks
-    /// for after writes have failed.
-    fn log_leader(&self, status: &Status) {
-        let term = status.term;
-        let Some(leader) = status.leader else {
-            // Do not warn if Raft has stopped, which `report_stop_reason` logs. Do not warn either
-            // if this server is leaving the cluster, because it is then expected to hear from no
-            // leader.
-            if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
-                tracing::warn!("no leader in term {term}: writes fail, DNS is still served");
-            }
+    /// Counts a new leader, or logs that there is none. Elections are rare, and are the first thing
+    /// that an operator looks for after writes have failed.
+    fn record_leader_change(&self, status: &Status) {
+        if status.leader.is_some() {
+            self.leader_changes.inc();
             return;
-        };
+        }
+        // Do not warn if Raft has stopped, which `report_stop_reason` logs. Do not warn either if
+        // this server is leaving the cluster, because it is then expected to hear from no leader.
+        if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
+            tracing::warn!("no leader in term {}: writes fail, DNS is still served", status.term);
+        }
+    }
+}
 
-        self.leader_changes.inc();
-        let name = match status.servers.iter().find(|server| server.id == leader) {
-            Some(server) => server.peer.name.clone(),
-            // A new server hears from the leader before it learns the servers' names.
-            None => leader.to_string(),
-        };
-        tracing::info!("server {name} is the leader, term {term}");
+/// Returns the leader's name if the leader is new, or its name has just become known. A new server
+/// hears from the leader before it learns the servers' names.
+fn new_leader_name<'a>(previous: &Status, current: &'a Status) -> Option<&'a str> {
+    let leader = current.leader?;
+    if previous.leader == Some(leader) && previous.servers.iter().any(|server| server.id == leader)
+    {
+        return None;
+    }
+    let server = current.servers.iter().find(|server| server.id == leader)?;
+    Some(&server.peer.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Peer, ServerId};
+
+    #[test]
+    fn leader_is_logged_once_its_name_is_known() {
+        let peer = Peer { name: "s1".to_owned(), address: "10.0.0.1:8300".parse().unwrap() };
+        let servers = vec![Server { id: ServerId(1), peer, voter: true }];
+        let unnamed = Status { leader: Some(ServerId(1)), ..Status::default() };
+        let named = Status { servers, ..unnamed.clone() };
+        let leaderless = Status { leader: None, ..named.clone() };
+
+        assert_eq!(new_leader_name(&Status::default(), &unnamed), None);
+        assert_eq!(new_leader_name(&unnamed, &named), Some("s1"));
+        assert_eq!(new_leader_name(&named, &named), None);
+        assert_eq!(new_leader_name(&named, &leaderless), None);
+        assert_eq!(new_leader_name(&leaderless, &named), Some("s1"));
     }
 }
