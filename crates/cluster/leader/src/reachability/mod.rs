@@ -26,7 +26,7 @@ use herald_runtime::clock;
 use herald_runtime::task::Tasks;
 use herald_store::catalog::{NodeEntry, Operation};
 use herald_store::{Command, Reader};
-use herald_types::{MemberStatus, NodeName, RequestContext};
+use herald_types::{Member, MemberStatus, NodeName, RequestContext};
 
 use self::damping::FlapDamping;
 use super::duty::{Duty, MAX_OPERATIONS};
@@ -262,6 +262,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         self.raft.propose(&context, command).await?;
 
         let state = self.reader.state();
+        let members = self.pool.members();
         for (node, unreachable) in marks {
             // The store has ignored the mark if a restart was announced before it in the log.
             if *unreachable && state.cluster.is_restarting(node.as_str()) {
@@ -272,12 +273,20 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
                     "node {node} is marked unreachable: its agent does not respond. Its instances are returned \
                      only for services that have no other healthy ones"
                 );
-            } else {
-                tracing::info!("node {node} is no longer marked unreachable");
+            } else if is_recovery(node, &members) {
+                tracing::info!("node {node} is no longer marked unreachable: its agent responds");
             }
         }
         Ok(())
     }
+}
+
+/// Returns whether clearing the mark of `node` means that its agent is back. The mark of a member
+/// that has failed or left is cleared too.
+fn is_recovery(node: &NodeName, members: &[Member]) -> bool {
+    members
+        .iter()
+        .any(|member| member.status == MemberStatus::Alive && member.name.as_str() == node.as_str())
 }
 
 /// Waits for a value, then takes all that are queued. Returns `None` once the sender is gone.

@@ -8,11 +8,11 @@ use herald_raft as raft;
 use herald_runtime::metrics::Metrics;
 use herald_store as store;
 use herald_store::catalog::Registration;
-use herald_types::{Address, Member, Meta, Node};
+use herald_types::{Address, Meta, Node};
 
 use super::damping::FLAP_WINDOW;
 use super::*;
-use crate::fixture::{server, with_tag};
+use crate::fixture::{server, with_status, with_tag};
 
 fn name(text: &str) -> NodeName {
     text.parse().unwrap()
@@ -68,6 +68,20 @@ fn damping_resets_after_a_quiet_minute() {
 
     flap(&mut damping, &node, later);
     assert!(damping.hold_down_elapsed(&node, later));
+}
+
+#[test]
+fn cleared_mark_is_a_recovery_only_for_a_member_that_is_alive() {
+    let members = [
+        server(1, 0),
+        with_status(server(2, 0), MemberStatus::Failed),
+        with_status(server(3, 0), MemberStatus::Left),
+    ];
+
+    assert!(is_recovery(&name("s1"), &members));
+    for node in ["s2", "s3", "reaped"] {
+        assert!(!is_recovery(&name(node), &members), "{node}");
+    }
 }
 
 /// A fake gossip pool that counts its probes. The test controls whether they are answered.
