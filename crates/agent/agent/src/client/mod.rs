@@ -5,10 +5,14 @@
 //! A server tracks the other servers in the same way, so that it can ask them to confirm that they
 //! have applied a drain (the removal of an instance from lookups).
 
+mod leader_log;
+
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use herald_acl::DownPolicy;
 use herald_agent_cache::{AgentCache, ViewFile};
@@ -24,6 +28,7 @@ use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::{Reader, open_client};
 use herald_types::{Datacenter, Member, MemberStatus, NodeId};
 
+use self::leader_log::LeaderLog;
 use crate::peers::Peers;
 
 /// How long a restarted client agent delays its checks and HTTP while it does not know of any
@@ -61,12 +66,14 @@ pub(super) async fn open_api(
     let api = Api::for_client(config.api.clone(), servers.clone());
 
     let freshness = Arc::clone(freshness);
+    let leader_log = Mutex::new(LeaderLog::default());
     // The cache calls this whenever a server responds. `ago` is the time since that server last
     // heard from the leader. Once any server has responded, `set_loaded` lets DNS answer that a
     // name does not exist.
     let on_contact = move |ago| {
         freshness.set_last_contact(ago);
         freshness.set_loaded();
+        leader_log.lock().record(ago);
     };
     let file = open_view_file(config, &api).await;
     let restored_names_ttl = file.as_ref().and_then(ViewFile::valid_for);
