@@ -86,6 +86,9 @@ impl State {
             }
             Operation::Time(time) => changes.catalog.time = time,
             Operation::Author(accessor) => changes.author = accessor,
+            Operation::RecordRestore(snapshot) => {
+                self.history.record_restore(&snapshot, changes.catalog.time, &changes.author, ctx);
+            }
             Operation::RecordLeader(leader, term) => {
                 self.history.record_leader(&leader, term, changes.catalog.time, ctx);
             }

@@ -93,7 +93,7 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 ///
 /// Kinds increase and are never reused. The kinds 32, 39 and 41 are retired. After an
 /// upgrade, a new kind is written only once the cluster's [`cluster::Format`] allows it.
-pub const LATEST_KIND: u16 = 44;
+pub const LATEST_KIND: u16 = 45;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, derive_more::Debug, Default)]
@@ -153,6 +153,8 @@ pub enum Operation {
     Time(Timestamp),
     /// Records that the given server is the leader in the given term.
     RecordLeader(NodeName, u64),
+    /// Records in the history that the snapshot with this ID was restored.
+    RecordRestore(Arc<str>),
     /// Sets the failover datacenters of a service name.
     Failover(Box<failover::Operation>),
     /// Publishes the zone again with the given settings, and with a serial no lower than the given
@@ -185,6 +187,7 @@ impl Operation {
             Self::Query(operation) => operation.kind(),
             Self::Time(_) => history::KIND_TIME,
             Self::RecordLeader(..) => history::KIND_LEAD,
+            Self::RecordRestore(_) => history::KIND_RESTORE,
             Self::Failover(_) => failover::KIND,
             Self::Zone(_) => zone::KIND,
             Self::Acl(_) => acl::KIND,
@@ -206,6 +209,7 @@ impl Operation {
                     | history::KIND_LEAD
                     | failover::KIND
                     | history::KIND_AUTHOR
+                    | history::KIND_RESTORE
                     | cluster::KIND
                     | cluster::KIND_IMPORT
                     | trust::KIND
@@ -227,6 +231,7 @@ impl Operation {
             Self::Acl(operation) => fields.required(operation),
             Self::Trust(operation) => fields.required(operation),
             Self::Author(accessor) => fields.required(accessor),
+            Self::RecordRestore(snapshot) => fields.required(snapshot),
             Self::Cluster(operation) => fields.required(operation),
             Self::RecordLeader(leader, term) => {
                 fields.required(leader);
@@ -252,6 +257,7 @@ impl Operation {
             acl::KIND => fields.required().map(Self::Acl),
             trust::KIND => fields.required().map(Self::Trust),
             history::KIND_AUTHOR => fields.required().map(Self::Author),
+            history::KIND_RESTORE => fields.required().map(Self::RecordRestore),
             cluster::KIND
             | cluster::KIND_IMPORT
             | cluster::KIND_RESTART
@@ -273,6 +279,7 @@ impl Operation {
             // without it.
             Self::Failover(_) => max_kind >= failover::KIND,
             Self::Author(_) => max_kind >= history::KIND_AUTHOR,
+            Self::RecordRestore(_) => max_kind >= history::KIND_RESTORE,
             _ => true,
         }
     }

@@ -1,9 +1,12 @@
 //! A history entry, and how catalog changes map to entries.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use herald_types::excerpt::truncate_utf8;
+use itertools::Itertools as _;
+
+use herald_types::excerpt::ellipsize;
 use herald_types::{
     Check, CheckId, Index, Node, NodeName, Service, ServiceId, ServiceName, Status, Timestamp,
 };
@@ -26,9 +29,8 @@ pub mod states {
     pub const FAILED: &str = "failed";
     /// A member has left, or was removed.
     pub const LEFT: &str = "left";
-    /// The servers cannot reach a member that gossip has not declared dead. The API calls this
-    /// state `doubted`.
-    pub const UNREACHABLE: &str = "doubted";
+    /// The servers cannot reach a member that gossip has not declared dead.
+    pub const UNREACHABLE: &str = "unreachable";
     /// The servers can again reach a member that was marked unreachable.
     pub const REACHABLE: &str = "reachable";
 }
@@ -69,7 +71,8 @@ pub struct Entry {
 pub enum Kind {
     /// A check changed status. The entry's `from` and `to` are check statuses or `maintenance`.
     Status,
-    /// A node or an instance was added or updated. The entry's `from` and `to` are addresses.
+    /// A node or an instance was added or updated. The entry's `from` and `to` are addresses or,
+    /// for an updated instance, the attributes that differ.
     Registration,
     /// A node or an instance was removed. The entry's `from` is its address.
     Deregistration,
@@ -78,6 +81,8 @@ pub enum Kind {
     Membership,
     /// A server has won an election. The entry's `from` and `to` are server names.
     Leadership,
+    /// A snapshot was restored. The entry's `node` is the leader, and its `output` names the snapshot.
+    Restore,
 }
 
 impl Entry {
@@ -111,21 +116,22 @@ impl Entry {
     /// Passes the entries for a change of an instance to `add`.
     fn describe_instance(node: &Node, versions: &Versions<Service>, mut add: impl FnMut(Self)) {
         let after = versions.after.as_deref();
-        // The previous address, which stays empty if the instance is new to its service.
-        let mut from = String::new();
         if let Some(old) = versions.before.as_deref() {
             // An instance that changes its service name leaves one service and joins another.
-            let stays_in_service = after.is_some_and(|new| new.name == old.name);
-            if stays_in_service {
-                from = endpoint(node, old);
-            } else {
-                let entry = Self::new(Kind::Deregistration, &node.name, Some(old));
-                add(entry.with_states(&endpoint(node, old), "", ""));
+            if let Some(new) = after
+                && new.name == old.name
+            {
+                let entry = Self::new(Kind::Registration, &node.name, Some(new));
+                let from = difference(node, old, new);
+                add(entry.with_states(&from, &difference(node, new, old), &new.tags.join(", ")));
+                return;
             }
+            let entry = Self::new(Kind::Deregistration, &node.name, Some(old));
+            add(entry.with_states(&endpoint(node, old), "", ""));
         }
         if let Some(new) = after {
             let entry = Self::new(Kind::Registration, &node.name, Some(new));
-            add(entry.with_states(&from, &endpoint(node, new), &new.tags.join(", ")));
+            add(entry.with_states("", &endpoint(node, new), &new.tags.join(", ")));
         }
     }
 
@@ -134,6 +140,11 @@ impl Entry {
         let from = previous.map_or("", NodeName::as_str);
         let entry = Self::new(Kind::Leadership, leader, None);
         entry.with_states(from, leader.as_str(), &format!("term {term}"))
+    }
+
+    /// Returns the entry for a restore of the snapshot with this ID.
+    pub(super) fn for_restore(leader: &NodeName, snapshot: &str) -> Self {
+        Self::new(Kind::Restore, leader, None).with_states("", "", snapshot)
     }
 
     /// Returns the entry for a node change. A change of metadata alone gets no entry, since every
@@ -203,9 +214,9 @@ impl Entry {
 
     fn with_states(mut self, from: &str, to: &str, output: &str) -> Self {
         // Truncating bounds the size of an entry, and so of the whole history.
-        self.from = truncate_utf8(from, MAX_TEXT_BYTES).into();
-        self.to = truncate_utf8(to, MAX_TEXT_BYTES).into();
-        self.output = truncate_utf8(output, MAX_TEXT_BYTES).into();
+        self.from = ellipsize(from, MAX_TEXT_BYTES).into();
+        self.to = ellipsize(to, MAX_TEXT_BYTES).into();
+        self.output = ellipsize(output, MAX_TEXT_BYTES).into();
         self
     }
 }
@@ -235,12 +246,27 @@ fn endpoint(node: &Node, service: &Service) -> String {
     }
 }
 
+/// Lists the attributes that `service` has and `other` lacks. The result is never empty, because that
+/// stands for a new instance.
+fn difference(node: &Node, service: &Service, other: &Service) -> String {
+    let text = attributes(node, service).difference(&attributes(node, other)).join(", ");
+    if text.is_empty() { "unset".to_owned() } else { text }
+}
+
+fn attributes(node: &Node, service: &Service) -> BTreeSet<String> {
+    let weights = format!("weights {}/{}", service.weights.passing, service.weights.warning);
+    let mut attributes = BTreeSet::from([endpoint(node, service), weights]);
+    attributes.extend(service.tags.iter().map(|tag| format!("tag {tag}")));
+    attributes.extend(service.meta.iter().map(|(key, value)| format!("{key}={value}")));
+    attributes
+}
+
 // These macros define the stored encoding: `numbered!` gives each variant its number, and `record!`
 // lists the fields in order. A `required` field is always written, and a `field` may be omitted if
 // it has its default value. Each string is the error text for data from a later release.
 numbered!(
     Kind, "kind of change":
-    0 = Status, 1 = Registration, 2 = Deregistration, 3 = Membership, 4 = Leadership
+    0 = Status, 1 = Registration, 2 = Deregistration, 3 = Membership, 4 = Leadership, 5 = Restore
 );
 
 record!(Entry, "bytes after the last field of a change" {

@@ -31,6 +31,8 @@ pub(super) const KIND_TIME: u16 = 22;
 pub const KIND_LEAD: u16 = 23;
 /// The kind of the operation that names the author of a command.
 pub(super) const KIND_AUTHOR: u16 = 33;
+/// The kind of the operation that records a restore.
+pub(super) const KIND_RESTORE: u16 = 45;
 
 /// Maximum number of entries. A new entry evicts the oldest.
 pub const MAX_ENTRIES: usize = 10_000;
@@ -93,6 +95,21 @@ impl History {
         let entry = Entry::for_leader(previous, leader, term);
         self.leader = Some((leader.clone(), term));
         self.add(entry, time, ctx);
+    }
+
+    /// Records that the snapshot with this ID was restored, unless the history has not begun.
+    pub(super) fn record_restore(
+        &mut self,
+        snapshot: &str,
+        time: Timestamp,
+        author: &Arc<str>,
+        ctx: &mut ApplyContext<'_>,
+    ) {
+        if let Some((leader, _)) = &self.leader {
+            let entry =
+                Entry { author: Arc::clone(author), ..Entry::for_restore(leader, snapshot) };
+            self.add(entry, time, ctx);
+        }
     }
 
     fn add(&mut self, mut entry: Entry, time: Timestamp, ctx: &mut ApplyContext<'_>) {

@@ -138,8 +138,7 @@ fn member_lifecycle_is_recorded() {
     log.new_entries(put(Some(("web", 80)), []));
     for (operation, expected) in [
         (health(Status::Passing), &["membership n >alive"][..]),
-        // The history calls an unreachable node `doubted`.
-        (set_unreachable(true), &["membership n reachable>doubted"]),
+        (set_unreachable(true), &["membership n reachable>unreachable"]),
         (health(Status::Critical), &["membership n alive>failed"]),
         // Clearing the unreachable mark of a failed node is not recorded.
         (set_unreachable(false), &[]),
@@ -158,6 +157,7 @@ fn member_lifecycle_is_recorded() {
         (Operation::RecordLeader(name("a"), 1), &["leadership a >a term 1"]),
         (Operation::RecordLeader(name("a"), 1), &[]),
         (Operation::RecordLeader(name("b"), 2), &["leadership b a>b term 2"]),
+        (Operation::RecordRestore("2-17".into()), &["restore b > 2-17"]),
     ] {
         assert_eq!(log.new_entries(operation), expected);
     }
@@ -210,8 +210,9 @@ fn history_is_bounded_and_survives_a_snapshot() {
     let ids: Vec<_> = state.history.newest_first().map(|entry| entry.id).collect();
     // The first command added three entries, which have been evicted.
     assert!(ids.into_iter().eq((4..=10_003).rev()));
-    // The output is truncated to 256 bytes.
-    assert!(state.history.newest_first().all(|entry| entry.output.len() == 256));
+    // The output is cut to 256 bytes, including the mark.
+    let expected = "é".repeat(126) + "…";
+    assert!(state.history.newest_first().all(|entry| *entry.output == *expected));
 
     let mut bytes = Vec::new();
     snapshot::write(&state, &mut bytes).unwrap();

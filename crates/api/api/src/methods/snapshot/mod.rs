@@ -233,7 +233,8 @@ impl Server {
         } else {
             Operation::Restore(id, chunk_count)
         };
-        if let Err(error) = self.commit_cluster(context, operation).await {
+        let record = herald_store::Operation::RecordRestore(meta.id.as_str().into());
+        if let Err(error) = self.commit_as_leader(context, vec![operation.into(), record]).await {
             // Applying a large state can take longer than the deadline of a write. The log has the
             // operation by then, so wait for its outcome rather than fail.
             let has_timed_out =
