@@ -43,7 +43,14 @@ async fn changes_reach_the_catalog_with_their_callers_token_after_that_of_the_se
 
         wait_until(async || passing_count(&client).await == expected).await;
         let history = call(&client, ROOT, "GET /v1/internal/ui/history?service=web", "").await;
-        assert!(history.text().contains(&caller.accessor), "{change}: {}", history.text());
+        // The history names no author for the result of a check.
+        let has_author = !change.starts_with("check/");
+        assert_eq!(
+            history.text().contains(&caller.accessor),
+            has_author,
+            "{change}: {}",
+            history.text()
+        );
     }
 }
 

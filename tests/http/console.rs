@@ -196,7 +196,7 @@ async fn history_filters_by_service_node_kind_and_time() {
     for (query, error) in [
         (
             "kind=x",
-            "Invalid kind \"x\": expected one of status, registration, deregistration, membership, leadership",
+            "Invalid kind \"x\": expected one of status, registration, deregistration, membership, leadership, restore",
         ),
         ("limit=10001", "Invalid limit 10001: at most 10000"),
         ("since=noon", "Invalid since \"noon\": expected a number from 0 to 18446744073709551615"),
@@ -230,7 +230,6 @@ Instances:  4 of 7 up
 Nodes:      3 of 4 up
 Tolerance:  1 of 1 servers, none may fail
 Backup:     none is scheduled
-Rollback:   not possible, the data needs herald VERSION or later
 
 Cause                   Instances  Since                 Services
 dial tcp …: refused     2          TTTTTTTTTTTTTTTTTTTT  db
@@ -241,9 +240,7 @@ Service  State     Up      Since                 Why
 db       down      0 of 2  TTTTTTTTTTTTTTTTTTTT  dial tcp …: refused
 web      degraded  2 of 3  TTTTTTTTTTTTTTTTTTTT  Node c does not answer
 ";
-    let expected = template
-        .replace("LEADER", leader.as_str().unwrap())
-        .replace("VERSION", env!("CARGO_PKG_VERSION"));
+    let expected = template.replace("LEADER", leader.as_str().unwrap());
     // The exit code 3 reports an outage.
     assert_eq!((finished.code, mask_times(&finished.out)), (3, expected));
 }
@@ -338,4 +335,50 @@ async fn assets_have_csp_etag_and_compression() {
     {
         assert_eq!(fetch(path, &[]).await.header("Location"), Some(target));
     }
+}
+
+#[tokio::test]
+async fn headline_leads_with_the_node_that_explains_an_outage() {
+    let agent = TestAgent::start_registered().await;
+    for (service, node) in [("db", "a"), ("web", "a"), ("web", "b")] {
+        agent.register_in_catalog(instance(service, node, "passing", "")).await;
+    }
+    let headline = async || read(&agent, "overview/catalog").await["Headline"].take();
+
+    let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
+    agent.register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1", "Check": dead})).await;
+    assert_eq!(headline().await, "Node a does not answer, so db is down");
+
+    agent.register_in_catalog(instance("db", "b", "passing", "")).await;
+    assert_eq!(headline().await, "Node a does not answer, so 2 services are degraded");
+
+    agent.register_in_catalog(instance("mail", "b", "critical", "refused")).await;
+    assert_eq!(headline().await, "mail is down");
+
+    agent.register_in_catalog(instance("mail", "a", "passing", "")).await;
+    agent.register_in_catalog(json!({"Node": "b", "Address": "10.0.0.1", "Check": dead})).await;
+    assert_eq!(headline().await, "db, mail and web are down");
+}
+
+#[tokio::test]
+async fn history_shows_what_an_update_has_changed_and_each_restore() {
+    let agent = TestAgent::start_registered().await;
+    for (version, tag_override) in [("1", false), ("2", false), ("2", true)] {
+        let service = json!({"Service": "web", "Meta": {"v": version, "team": "a"}, "EnableTagOverride": tag_override});
+        agent
+            .register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1", "Service": service}))
+            .await;
+    }
+    let directory = herald_testkit::Directory::new();
+    for verb in ["save", "restore"] {
+        let line = format!("snapshot {verb} {}/saved", directory.0.display());
+        assert_eq!(run_cli(&agent, &line).await.code, 0);
+    }
+
+    let changes = read(&agent, "history?service=web").await;
+
+    assert_eq!(changes[0]["Text"], "A snapshot was restored");
+    assert_eq!(changes[0]["Time"], "T");
+    assert_eq!(column(&changes, "From"), ["", "", "v=1", ""]);
+    assert_eq!(column(&changes, "To"), ["", "", "v=2", "10.0.0.1:0"]);
 }

@@ -27,7 +27,7 @@ const FILTERED: &str = "Catalog.ListNodes Catalog.ListServices Catalog.ServiceLi
     Health.ServiceNodes Health.NodeChecks Health.ServiceChecks Health.ChecksInState Health.Changes \
     Coordinate.ListNodes KVS.List KVS.ListKeys Txn.Apply Txn.Read \
     Session.Get Session.List Session.NodeSessions Session.Renew Members.List \
-    Internal.Failovers Internal.NodeInfo Internal.NodeDump Internal.ServiceDump \
+    Internal.CatalogHealth Internal.Failovers Internal.NodeInfo Internal.NodeDump Internal.ServiceDump \
     Internal.ServiceHealth Internal.NodeHealth Internal.Locks Internal.History \
     PreparedQuery.List PreparedQuery.Get PreparedQuery.Explain PreparedQuery.Execute \
     PreparedQuery.ExecuteRemote ACL.PolicyResolve ACL.RoleResolve ACL.DryRunReport ACL.Login \

@@ -17,6 +17,7 @@ use herald_api::{MethodEntry, read, write};
 /// The methods of this crate, for `RpcService::extensions`.
 pub const METHODS: &[MethodEntry] = &[
     read::<console::GetOverview>(),
+    read::<console::GetCatalogOverview>(),
     read::<console::ListServices>(),
     read::<console::ListNodes>(),
     read::<console::ListLocks>(),

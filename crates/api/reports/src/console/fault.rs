@@ -7,7 +7,7 @@ use std::rc::Rc;
 use itertools::Itertools as _;
 
 use herald_store::catalog::{CheckEntry, NodeEntry};
-use herald_types::excerpt::truncate_utf8;
+use herald_types::excerpt::ellipsize;
 use herald_types::{Check, NodeName, ServiceName, Status, Timestamp};
 
 use super::visible::VisibleCatalog;
@@ -124,20 +124,35 @@ impl<'a> Fault<'a> {
     }
 }
 
-/// Returns the first line of a check's output or maintenance reason. `mask` may replace its
+/// Returns the gist of a check's output or maintenance reason. `mask` may replace its
 /// addresses, so that the same failure on different hosts has the same text.
 fn describe(check: &Check, mask: fn(&str) -> String) -> String {
-    let first_line = check.reason().lines().next().unwrap_or_default();
     // Mask addresses before the final truncation, so that no partial address remains. The first,
     // more generous truncation only bounds the work.
-    let masked = mask(truncate_utf8(first_line, 4 * MAX_TEXT_BYTES));
-    let line = truncate_utf8(&masked, MAX_TEXT_BYTES);
-    match line {
+    let masked = mask(&gist(&ellipsize(check.reason(), 8 * MAX_TEXT_BYTES)));
+    let line = ellipsize(&masked, MAX_TEXT_BYTES);
+    match &*line {
         "" if check.is_maintenance() => "in maintenance".to_owned(),
         _ if check.is_maintenance() => format!("in maintenance: {line}"),
         "" => format!("a check is {}, without any output", check.status),
-        _ => line.to_owned(),
+        _ => line.to_string(),
     }
+}
+
+/// Returns the line that best explains a check's output. For an HTTP check, that is the status and
+/// the body of the response, which would otherwise be hidden behind the URL.
+pub(super) fn gist(output: &str) -> String {
+    if output.starts_with("HTTP ")
+        && let Some((summary, body)) = output.split_once(" Output: ")
+        && let Some((_request, status)) = summary.split_once(": ")
+    {
+        let body = body.split_whitespace().join(" ");
+        if body.is_empty() {
+            return summary.to_owned();
+        }
+        return format!("HTTP {status}: {body}");
+    }
+    output.trim_start().lines().next().unwrap_or_default().to_owned()
 }
 
 /// Replaces each IP address, `host:port` and URL host with `…`.
@@ -185,6 +200,20 @@ mod tests {
             ("größer:// ü", "größer:// ü"),
         ] {
             assert_eq!(mask_addresses(text), masked);
+        }
+    }
+
+    #[test]
+    fn gist_of_an_http_check_is_its_status_and_body() {
+        for (output, expected) in [
+            (
+                "HTTP GET http://a:1/up: 503 Busy Output: {\n  db: down\n}",
+                "HTTP 503 Busy: { db: down }",
+            ),
+            ("HTTP GET http://a:1/up: 503 Busy Output: \n", "HTTP GET http://a:1/up: 503 Busy"),
+            ("\nexit 1: Output: none\nmore", "exit 1: Output: none"),
+        ] {
+            assert_eq!(gist(output), expected);
         }
     }
 }

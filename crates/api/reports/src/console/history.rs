@@ -5,16 +5,22 @@ use std::ops::RangeInclusive;
 
 use strum::VariantNames as _;
 
+use herald_acl::object::{Object as _, Token};
 use herald_api::methods::{can_read_instance, can_read_node, can_read_service, read_whole_catalog};
 use herald_api::{MethodError, Permission, Read, Resource, Row, Viewer, instances_of};
 use herald_document::quote_truncated;
 use herald_store::history::{Entry, History, Kind, MAX_ENTRIES, states};
 use herald_store::{Scope, State};
+use herald_types::excerpt::ellipsize;
 use herald_types::{Datacenter, NodeName, ServiceName, Timestamp};
 use herald_wire::{QueryOptions, Text, parse_non_empty, record};
 
+use super::fault::gist;
+
 /// Number of changes returned if the request sets no limit.
 const DEFAULT_LIMIT: usize = 100;
+/// Maximum bytes of the description of an author's token.
+const MAX_AUTHOR_BYTES: usize = 80;
 
 // In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
 // record, as a Go struct does. `=> omit_zero` leaves a field out of the JSON if it is zero or
@@ -33,7 +39,8 @@ record! {
     }
 
     /// One entry of the change history, converted from the store's [`Entry`]. `Index` is the Raft
-    /// index of the change, and `Author` the accessor ID of the token that made it.
+    /// index of the change, and `Author` the accessor ID of the token that made it. `Summary` is the
+    /// line that best explains `Output`, if that is not all of it.
     Change<'a>: Deserialize {
         "ID" id: u64,
         "Index" index: u64,
@@ -47,7 +54,9 @@ record! {
         "From" from: Text<'a>,
         "To" to: Text<'a>,
         "Output" output: Text<'a> => omit_zero,
+        "Summary" summary: String [rpc_omit_zero] => omit_zero,
         "Author" author: Text<'a> [rpc_omit_zero] => omit_zero,
+        "AuthorDescription" author_description: String [rpc_omit_zero] => omit_zero,
     }
 }
 
@@ -106,16 +115,25 @@ impl Read for ListChanges {
         _: &'a Datacenter,
         viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        // The nodes on which the requested service has a visible instance. Empty if the request
+        // The nodes on which the requested service has or had a visible instance. Empty if the request
         // names no service.
         let instances = self.service.iter().flat_map(|service| instances_of(state, service));
-        let service_nodes: HashSet<_> = instances
+        let mut service_nodes: HashSet<_> = instances
             .filter(|(_, instance)| can_read_instance(viewer, instance))
             .map(|(_, instance)| &instance.node)
             .collect();
+        if let Some(service) = &self.service {
+            for entry in state.history.newest_first() {
+                let is_own = entry.instance.as_ref().is_some_and(|(name, _)| name == service);
+                if is_own && is_visible(entry, viewer) {
+                    service_nodes.insert(&entry.node);
+                }
+            }
+        }
         let affects = move |entry: &Entry, service: &ServiceName| match &entry.instance {
             Some((name, _)) => name == service,
-            // A change in a node's health affects the instances that are on it now.
+            None if entry.kind == Kind::Restore => true,
+            // A change in a node's health affects the instances on it.
             None => {
                 matches!(entry.kind, Kind::Status | Kind::Membership)
                     && service_nodes.contains(&entry.node)
@@ -129,13 +147,13 @@ impl Read for ListChanges {
                 && self.service.as_ref().is_none_or(|service| affects(entry, service))
                 && is_visible(entry, viewer)
         });
-        entries.take(self.limit).map(|entry| Change::new(entry, viewer))
+        entries.take(self.limit).map(|entry| Change::new(entry, state, viewer))
     }
 }
 
 impl<'a> Change<'a> {
     /// Converts a visible entry, without what it says about objects that the caller may not read.
-    pub(super) fn new(entry: &'a Entry, viewer: &Viewer) -> Self {
+    pub(super) fn new(entry: &'a Entry, state: &State, viewer: &Viewer) -> Self {
         let instance = entry.instance.as_ref();
         let mut change = Self {
             id: entry.id,
@@ -150,8 +168,12 @@ impl<'a> Change<'a> {
             from: (&*entry.from).into(),
             to: (&*entry.to).into(),
             output: (&*entry.output).into(),
-            author: (&*entry.author).into(),
+            ..Self::default()
         };
+        if entry.kind == Kind::Registration && entry.from == entry.to {
+            change.from = Text::default();
+            change.to = Text::default();
+        }
 
         // In a change of leadership, `from` is the name of the previous leader.
         if entry.kind == Kind::Leadership && !viewer.would_allow(Resource::Node.read(&entry.from)) {
@@ -162,13 +184,27 @@ impl<'a> Change<'a> {
         if is_node_registration && !viewer.would_allow(Resource::Node.read_all()) {
             change.output = Text::default();
         }
+        let summary = gist(&change.output);
+        if summary != *change.output {
+            change.summary = summary;
+        }
+
         // The author is an accessor ID. Only that token itself, or one that may read ACLs, sees it.
         let is_own = viewer.accessor.as_ref() == Some(&entry.author);
-        if !is_own && !viewer.would_allow(Resource::Acl.read("")) {
-            change.author = Text::default();
+        if !is_check_result(entry) && (is_own || viewer.would_allow(Resource::Acl.read(""))) {
+            change.author = (&*entry.author).into();
+            if let Some(token) = Token::find(&state.acl, &entry.author) {
+                change.author_description = ellipsize(&token.description, MAX_AUTHOR_BYTES).into();
+            }
         }
         change
     }
+}
+
+/// The token that delivers the result of a check has not caused it.
+fn is_check_result(entry: &Entry) -> bool {
+    let is_status = |state: &str| !state.is_empty() && state != states::MAINTENANCE;
+    entry.kind == Kind::Status && is_status(&entry.from) && is_status(&entry.to)
 }
 
 /// Returns whether the caller may read the node and the service that an entry is about. Check this before
@@ -199,7 +235,7 @@ fn describe(entry: &Entry) -> String {
         (Kind::Status, _, "") => format!("{subject}: {from} check {check} was removed"),
         (Kind::Status, ..) => format!("{subject}: check {check} turned {to}"),
         (Kind::Registration, "", _) => format!("{subject} was registered"),
-        (Kind::Registration, ..) => format!("{subject} was re-registered with changes"),
+        (Kind::Registration, ..) => format!("{subject} was updated"),
         (Kind::Deregistration, ..) => format!("{subject} was deregistered"),
         (Kind::Membership, "", states::ALIVE) => format!("{subject} joined"),
         (Kind::Membership, _, states::ALIVE) => format!("{subject} is back"),
@@ -208,6 +244,7 @@ fn describe(entry: &Entry) -> String {
         // `to` is `failed` or `left`.
         (Kind::Membership, ..) => format!("{subject} {to}"),
         (Kind::Leadership, ..) => format!("Server {node} became the leader"),
+        (Kind::Restore, ..) => "A snapshot was restored".to_owned(),
     }
 }
 

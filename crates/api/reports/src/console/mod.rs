@@ -8,6 +8,7 @@
 //! this to what the caller may read.
 
 mod fault;
+mod headline;
 mod health;
 mod history;
 mod overview;
@@ -16,9 +17,9 @@ mod summaries;
 mod visible;
 
 pub use self::health::{
-    ListLocks, ListNodes, ListServices, LockHolder, NodeHealth, ServicesRequest,
+    ListLocks, ListNodes, ListServices, LockHolder, NodeHealth, ServiceHealth, ServicesRequest,
 };
 pub use self::history::{Change, HistoryRequest, ListChanges};
-pub use self::overview::{GetOverview, Overview};
+pub use self::overview::{GetCatalogOverview, GetOverview, Overview};
 pub use self::quorum::{Voter, voters};
 pub use self::summaries::{CatalogSummary, ServiceSummary};

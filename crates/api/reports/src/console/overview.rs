@@ -13,13 +13,13 @@ use herald_api::methods::{can_read_service, health_scopes, read_whole_catalog};
 use herald_api::{MethodError, Permission, Read, Resource, Row, Viewer};
 use herald_gossip::tags;
 use herald_store::{Scope, State};
-use herald_types::excerpt::truncate_utf8;
+use herald_types::excerpt::ellipsize;
 use herald_types::{
     Datacenter, Member, MemberStatus, NodeName, SERVERS_SERVICE, ServiceName, Status,
 };
 use herald_wire::{DatacenterRequest, Text, record};
 
-use super::fault::Fault;
+use super::fault::{Fault, gist};
 use super::health::{FaultsByService, ServiceHealth, count};
 use super::history::{self, Change};
 use super::quorum::Voter;
@@ -29,10 +29,10 @@ const MAX_CAUSES: usize = 20;
 const MAX_FAILING_OVER: usize = 20;
 const MAX_UNHEALTHY_SERVICES: usize = 200;
 /// Maximum number of services named in a [`Cause`] or in the headline.
-const MAX_NAMED_SERVICES: usize = 3;
+pub(super) const MAX_NAMED_SERVICES: usize = 3;
 const MAX_RECENT_CHANGES: usize = 3;
 /// Maximum bytes of check output in a recent change.
-const MAX_RECENT_OUTPUT_BYTES: usize = 80;
+const MAX_RECENT_OUTPUT_BYTES: usize = 120;
 
 // In `record!`, each field starts with its name on the wire. `=> omit_zero` leaves a field out of
 // the JSON if it is zero or empty, and `=> time` writes Unix milliseconds as an RFC 3339 time in
@@ -158,6 +158,45 @@ impl Read for GetOverview {
     }
 }
 
+/// Returns the overview without the servers, for which the caller needs no `operator:read`.
+#[derive(Debug)]
+pub struct GetCatalogOverview;
+
+impl Read for GetCatalogOverview {
+    const METHOD: &'static str = "Internal.CatalogHealth";
+    const FIELD: &'static str = "Overview";
+    const LIST: bool = false;
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = Overview<'a>;
+
+    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        read_whole_catalog()
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        health_scopes()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+        viewer: &'a Viewer,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let overview = Overview::new(state, viewer);
+        let (status, headline) = overview.summarize();
+        std::iter::once(Overview { headline, status: status.as_str().into(), ..overview })
+    }
+
+    fn needs_full_catalog_from_consul(&self) -> bool {
+        true
+    }
+}
+
 impl<'a> Overview<'a> {
     fn new(state: &'a State, viewer: &'a Viewer) -> Self {
         let catalog = VisibleCatalog::new(&state.catalog, viewer);
@@ -244,109 +283,16 @@ impl<'a> Overview<'a> {
             self.nodes.down = self.nodes.down.max(failed).min(self.nodes.all);
         }
 
-        let (status, headline) = self.summarize();
+        let (status, headline) = match self.raft_outage() {
+            Some(headline) => (Status::Critical, headline),
+            None => self.summarize(),
+        };
         self.status = status.as_str().into();
         self.headline = headline;
         if self.is_filtered {
             self.headline.push_str(" (this token may not read all services and nodes)");
         }
         self
-    }
-
-    /// Returns the datacenter's status and the headline.
-    fn summarize(&self) -> (Status, String) {
-        let lost_voters = self.voters.all - self.voters.alive;
-        let critical = |headline: String| (Status::Critical, headline);
-        let warning = |number: u64, noun: &str, problem: &str| {
-            let subject = count_with_verb(number, noun);
-            let headline = format!("No service is down, but {subject} {problem}");
-            (Status::Warning, headline)
-        };
-        let stopped_servers = self
-            .servers
-            .iter()
-            .filter(|server| server.raft_stopped)
-            .map(|server| &server.name)
-            .join(", ");
-
-        // The headline names only the most severe problem.
-        if !stopped_servers.is_empty() {
-            let advice = "read the log there, then restart the agent";
-            critical(format!("Raft has stopped on {stopped_servers}: {advice}"))
-        } else if self.leader.is_empty() {
-            critical("No leader: writes fail, DNS still works".to_owned())
-        } else if self.services.down > 0 {
-            critical(format!("{} down{}", self.down_services(), self.failover_clause()))
-        } else if lost_voters > 0 {
-            warning(lost_voters, "server", "not alive")
-        } else if let Some(problems) = &self.problems
-            && problems.count() > 0
-        {
-            (Status::Warning, problems_headline(problems))
-        } else if self.services.degraded > 0 {
-            warning(self.services.degraded, "service", "degraded")
-        } else if self.cause_count > 0 {
-            // No instance has a fault at this point, so each cause is an unhealthy node.
-            warning(self.cause_count, "node", "unhealthy")
-        } else if self.problems.is_some() {
-            (Status::Warning, "No service is down, but a server does not respond".to_owned())
-        } else if self.is_empty {
-            (Status::Passing, "Nothing is registered yet".to_owned())
-        } else {
-            (Status::Passing, format!("All {} services are healthy", self.services.all))
-        }
-    }
-
-    /// Returns the part of the headline that follows the word "down", such as
-    /// ` here; dc2 answers for web`. It is empty if no service has failed over.
-    fn failover_clause(&self) -> String {
-        let clauses = self
-            .failing_over
-            .iter()
-            .filter(|record| !record.answered_by.is_empty())
-            .take(MAX_NAMED_SERVICES)
-            .map(|record| format!("{} answers for {}", record.answered_by, record.name))
-            .join(", ");
-        if clauses.is_empty() {
-            return String::new();
-        }
-        format!(" here; {clauses}")
-    }
-
-    /// Names the services that are down, followed by the verb: `a, b and 2 more are`.
-    fn down_services(&self) -> String {
-        let mut names: Vec<_> = self
-            .troubled
-            .iter()
-            .filter(|service| service.up == 0)
-            .take(MAX_NAMED_SERVICES)
-            .map(|service| service.name.to_string())
-            .collect();
-        let more = self.services.down.saturating_sub(count(&names));
-        if more > 0 {
-            names.push(format!("{more} more"));
-        }
-
-        let last = names.pop().unwrap_or_default();
-        if names.is_empty() {
-            return format!("{last} is");
-        }
-        format!("{} and {last} are", names.join(", "))
-    }
-}
-
-fn problems_headline(problems: &ProblemList) -> String {
-    match &problems.listed[..] {
-        [only] if problems.omitted == 0 => format!("{} reports a problem", only.node),
-        _ => format!("The agents report {} problems", problems.count()),
-    }
-}
-
-/// Formats a count with its noun and verb: `1 node is` or `2 nodes are`.
-fn count_with_verb(count: u64, noun: &str) -> String {
-    match count {
-        1 => format!("1 {noun} is"),
-        _ => format!("{count} {noun}s are"),
     }
 }
 
@@ -399,9 +345,9 @@ fn recent_changes<'a>(state: &'a State, viewer: &Viewer) -> Vec<Change<'a>> {
     let visible = state.history.newest_first().filter(|entry| history::is_visible(entry, viewer));
     let mut changes = Vec::new();
     for entry in visible.take(MAX_RECENT_CHANGES) {
-        let change = Change::new(entry, viewer);
-        let output = truncate_utf8(&change.output, MAX_RECENT_OUTPUT_BYTES).to_owned();
-        changes.push(Change { output: output.into(), ..change });
+        let change = Change::new(entry, state, viewer);
+        let output = ellipsize(&gist(&change.output), MAX_RECENT_OUTPUT_BYTES).into_owned();
+        changes.push(Change { output: output.into(), summary: String::new(), ..change });
     }
     changes
 }

@@ -9,8 +9,8 @@ use herald_api::methods::status::Peers;
 use herald_api::wire::{DatacenterRequest, ServiceDumpRequest, decode, encode};
 use herald_api::{MethodError, ReadMeta, RowIter};
 use herald_reports::console::{
-    self, CatalogSummary, GetOverview, HistoryRequest, ListChanges, ListLocks, ListNodes,
-    ListServices, Overview, ServiceSummary, ServicesRequest,
+    self, CatalogSummary, GetCatalogOverview, GetOverview, HistoryRequest, ListChanges, ListLocks,
+    ListNodes, ListServices, Overview, ServiceSummary, ServicesRequest,
 };
 use herald_types::{Consistency, MemberStatus};
 
@@ -27,6 +27,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read_prefix("/v1/internal/ui/node/", node)
         .read("/v1/internal/ui/catalog-overview", catalog_overview)
         .read("/v1/internal/ui/overview", overview)
+        .read("/v1/internal/ui/overview/catalog", catalog_health)
         .read("/v1/internal/ui/overview/services", service_health)
         .read("/v1/internal/ui/overview/nodes", node_health)
         .read("/v1/internal/ui/locks", locks)
@@ -145,6 +146,19 @@ fn overview_response(get: &Get, overview: &Overview<'_>, meta: ReadMeta) -> ApiR
     Ok(get.with_read_headers(json::body_response(body), meta))
 }
 
+/// `GET /v1/internal/ui/overview/catalog`: Reports what is down, for a token without `operator:read`.
+///
+/// The fields about the servers and the agents' problems are empty.
+///
+/// Answer: `Overview`.
+async fn catalog_health(get: Get) -> ApiResult<Response> {
+    let request = DatacenterRequest::default();
+    get.serve_with::<GetCatalogOverview>(&request, |mut rows| {
+        json::to_vec(&rows.next().unwrap_or_default())
+    })
+    .await
+}
+
 /// `GET /v1/internal/ui/overview/services`: Lists each service with the number of its instances
 /// that are up, and the reason if it is unhealthy.
 ///
@@ -178,9 +192,9 @@ async fn locks(get: Get) -> ApiResult<Response> {
 /// the parameters exclude.
 ///
 /// - `service`: Returns only changes of this service, and health changes of the nodes that
-///   currently run it.
+///   run or ran it.
 /// - `node`: Returns only changes of this node and of what is registered on it.
-/// - `kind`: `status`, `registration`, `deregistration`, `membership` or `leadership`.
+/// - `kind`: `status`, `registration`, `deregistration`, `membership`, `leadership` or `restore`.
 /// - `since`: Returns only changes from this time on, in Unix milliseconds.
 /// - `until`: Returns only changes up to this time, in Unix milliseconds.
 /// - `limit`: Maximum number of changes, up to 10,000; 100 by default.
