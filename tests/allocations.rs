@@ -241,7 +241,7 @@ fn tap_does_not_allocate() {
     let producer = tap.producer();
     // The stream selects names that start with `w`, from any client and with any status.
     let _tail = tap.tail(herald_dns_tap::Filter::parse("w*", "", "").unwrap());
-    tap.count_callers();
+    tap.set_counting(true);
     let mut answer = query("web.service.consul", TYPE_A);
     answer[2] = QR_BIT | AA_BIT;
     let record = |number: usize| {

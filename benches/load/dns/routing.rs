@@ -22,8 +22,8 @@ use crate::rounds::interleave;
 use crate::table::Table;
 use crate::time::seconds;
 
-/// The flag that makes an agent count callers.
-const CALLERS: &str = "-hcl=dns_config { callers { enabled = true } }";
+/// The flag that keeps an agent from counting callers.
+const NO_CALLERS: &str = "-hcl=dns_config { callers { enabled = false } }";
 /// The flag that puts every client in the zone `z0`. The nodes are spread over `z0`, `z1` and `z2`.
 const ZONES: &str = r#"-hcl=dns_config { locality { networks { "127.0.0.0/8" = "eu/z0" } } }"#;
 
@@ -86,16 +86,16 @@ async fn count(subject: &mut Profiled<Agent>, question: &str, options: &Options)
     Ok(cost.instructions)
 }
 
-/// Compares herald at its default settings with the earlier build, and with herald when it counts
-/// callers.
+/// Compares herald without the counting of callers with the earlier build, and with herald's
+/// default, which counts them.
 async fn settings(bench: &Bench, options: &Options) -> Result<()> {
-    let mut subjects = vec![start_profiled(bench, &bench.herald, &[CALLERS]).await?];
+    let mut subjects = vec![start_profiled(bench, &bench.herald, &[]).await?];
     for program in bench.builds() {
-        subjects.push(start_profiled(bench, program, &[]).await?);
+        subjects.push(start_profiled(bench, program, &[NO_CALLERS]).await?);
     }
 
     let columns = bench.builds().into_iter().map(|program| program.name);
-    let mut defaults = Table::new("instructions with nothing set", columns);
+    let mut defaults = Table::new("instructions without counting", columns);
     let mut callers = Table::new("instructions", ["counting callers", "not counting"]);
     for question in [QUESTION, "web.service.consul A", "no.service.consul A"] {
         let measure =

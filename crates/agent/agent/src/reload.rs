@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, Semaphore, oneshot, watch};
 
 use herald_api::Capacity;
 use herald_dns as dns;
+use herald_dns_tap::Tap;
 use herald_http as http;
 use herald_http::control::{ReloadError, ReloadFuture};
 use herald_local::{FilesError, Local};
@@ -41,6 +42,8 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_millis(700);
 pub(super) struct ReloadTargets {
     pub(super) local: Local,
     pub(super) dns_settings: Option<ActiveDnsSettings>,
+    /// Counts the callers. `None` if DNS is disabled.
+    pub(super) tap: Option<Tap>,
     /// The schedule of a server's snapshots.
     pub(super) backups: watch::Sender<backups::Config>,
     /// The catalog's memory limits.
@@ -212,6 +215,9 @@ impl Reloader {
             && let Some(settings) = dns_settings
         {
             active.apply(settings);
+        }
+        if let Some(tap) = &self.targets.tap {
+            tap.set_counting(effective.counts_callers());
         }
         for renewal in renewals {
             renewal.apply();

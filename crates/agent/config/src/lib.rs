@@ -320,6 +320,12 @@ impl Config {
         reloaded
     }
 
+    /// Returns whether DNS counts its callers. That keeps the kernel from answering.
+    pub fn counts_callers(&self) -> bool {
+        let uses_kernel = self.dns.as_ref().is_some_and(|dns| !dns.kernel_interfaces.is_empty());
+        self.tap.counts_callers.unwrap_or(!uses_kernel)
+    }
+
     /// Returns the configuration as JSON under Consul's names, without secrets.
     pub fn to_debug_json(&self) -> serde_json::Value {
         // These fields derive from several settings. All other fields are declared next to their

@@ -4,7 +4,7 @@
 //! worker thread has a [`Shard`] of two buffers. The task locks only one of them at a time, and
 //! only to swap it for an empty buffer, so the worker can always lock the other.
 
-use std::hash::BuildHasher as _;
+use std::hash::{BuildHasher as _, Hash, Hasher};
 use std::net::IpAddr;
 use std::ops::Range;
 
@@ -52,7 +52,7 @@ pub(crate) struct Count {
 }
 
 /// What the queries of one [`Count`] have in common.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct CountKey<'a> {
     /// In wire format and in lower case.
     name: &'a [u8],
@@ -60,9 +60,22 @@ struct CountKey<'a> {
     is_missing: bool,
 }
 
+/// A derived hash would also cover the length, the address family and the flag, at every query.
+impl Hash for CountKey<'_> {
+    #[inline]
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write(self.name);
+        state.write_u128(match self.client {
+            IpAddr::V4(address) => address.to_bits().into(),
+            IpAddr::V6(address) => address.to_bits(),
+        });
+    }
+}
+
 impl Count {
     /// Returns the key of this count. `bytes` is the field `bytes` of the buffer that holds the
     /// count.
+    #[inline]
     fn key<'a>(&self, bytes: &'a [u8]) -> CountKey<'a> {
         let name = &bytes[self.name.clone()];
         CountKey { name, client: self.client, is_missing: self.is_missing }
@@ -111,28 +124,45 @@ impl Buffer {
 
     /// Counts the query of `client` that `message` answers. Signals `wake` if the query needs a new
     /// count and the buffer is filling up.
+    #[inline]
     pub(crate) fn count(&mut self, message: &[u8], client: IpAddr, wake: &Notify) {
-        // Some resolvers randomize the case of a name.
-        let name = question_name(message);
-        let mut scratch = [0; MAX_NAME_BYTES];
-        let Some(lower_case) = scratch.get_mut(..name.len()) else {
-            return;
-        };
-        lower_case.copy_from_slice(name);
-        lower_case.make_ascii_lowercase();
-
         let key = CountKey {
-            name: lower_case,
+            name: question_name(message),
             client: client.to_canonical(),
             is_missing: rcode(message) == NXDOMAIN,
         };
+        // Most names are in lower case already, and converting them costs more than the lookup.
+        if !self.increment(&key) {
+            self.count_in_lower_case(&key, wake);
+        }
+    }
+
+    /// Adds one to the count with `key`, and returns whether there is one.
+    #[inline]
+    fn increment(&mut self, key: &CountKey<'_>) -> bool {
         let hash = self.hasher.hash_one(key);
-        if let Some(count) = self.counts.find_mut(hash, |count| count.key(&self.bytes) == key) {
-            count.queries += 1;
+        let Some(count) = self.counts.find_mut(hash, |count| count.key(&self.bytes) == *key) else {
+            return false;
+        };
+        count.queries += 1;
+        true
+    }
+
+    /// Counts a client's first query for a name, or one from a resolver that randomizes the case.
+    #[cold]
+    fn count_in_lower_case(&mut self, as_asked: &CountKey<'_>, wake: &Notify) {
+        let mut scratch = [0; MAX_NAME_BYTES];
+        let Some(lower_case) = scratch.get_mut(..as_asked.name.len()) else {
+            return;
+        };
+        lower_case.copy_from_slice(as_asked.name);
+        lower_case.make_ascii_lowercase();
+        let key = CountKey { name: lower_case, ..*as_asked };
+        if self.increment(&key) {
             return;
         }
 
-        let is_added = self.add_count(hash, key);
+        let is_added = self.add_count(key);
         // Only a lost count for an existing name makes the report of callers incomplete.
         if !is_added && !key.is_missing {
             self.uncounted += 1;
@@ -141,8 +171,7 @@ impl Buffer {
     }
 
     /// Adds the count for the first query with `key`. Returns whether it fits.
-    #[cold]
-    fn add_count(&mut self, hash: u64, key: CountKey<'_>) -> bool {
+    fn add_count(&mut self, key: CountKey<'_>) -> bool {
         // A flood of missing names must leave space for the callers of services.
         let limit = if key.is_missing { MAX_COUNTS / 2 } else { MAX_COUNTS };
         if self.counts.len() >= limit {
@@ -156,7 +185,7 @@ impl Buffer {
         // Only the first count of a buffer allocates.
         self.counts.reserve(MAX_COUNTS - self.counts.len(), rehash);
         let count = Count { name, client: key.client, is_missing: key.is_missing, queries: 1 };
-        self.counts.insert_unique(hash, count, rehash);
+        self.counts.insert_unique(self.hasher.hash_one(key), count, rehash);
         true
     }
 
@@ -187,6 +216,11 @@ impl Buffer {
 pub(crate) struct Shard(pub(crate) [Mutex<Buffer>; 2]);
 
 impl Shard {
+    /// Returns whether nothing has been or is being recorded. This does not wait.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(|slot| slot.try_lock().is_some_and(|buffer| buffer.bytes.is_empty()))
+    }
+
     /// Passes each buffer that is not empty to `read`. `spare` is empty before and afterwards.
     pub(crate) fn drain(&self, spare: &mut Buffer, read: impl Fn(&Buffer)) {
         for slot in &self.0 {

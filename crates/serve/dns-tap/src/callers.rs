@@ -18,6 +18,11 @@ use herald_wire::callers::{MAX_REPORT_ROWS, Report, Reported, Table};
 use crate::answer::escape_name;
 use crate::buffer::Count;
 use crate::config::Config;
+use crate::schedule::MAX_DELAY;
+
+/// How long the leader regards an agent as counting after a report. The next report may fail, as
+/// during an election.
+const LIFETIME_MILLIS: u64 = 3 * MAX_DELAY.as_secs() * 1_000;
 
 /// What a name in the catalog's domain asks for.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,6 +46,9 @@ pub trait Leader: Send + Sync + 'static {
     /// Sends `report`. The future returns the ID of the leader's table, which is never 0. A new ID
     /// means that the table lacks the earlier reports.
     fn submit(&self, report: Report) -> Submission<'_>;
+
+    /// Returns about how many agents report to it.
+    fn agent_count(&self) -> usize;
 }
 
 /// Returns what a name in wire format asks for, or `None` if it is outside the catalog's domain.
@@ -79,6 +87,8 @@ struct Progress {
     table_id: u64,
     /// The last round that is in that table.
     round: u64,
+    /// The last value of `Callers::since` that is in that table.
+    since: Option<u64>,
 }
 
 /// The counts of this agent.
@@ -87,9 +97,9 @@ pub(crate) struct Callers {
     totals: Mutex<Totals>,
     /// The lock is held for a whole report, so that reports do not overlap.
     progress: tokio::sync::Mutex<Progress>,
-    /// When counting began, in milliseconds since the Unix epoch.
-    since: u64,
-    report_interval: Duration,
+    /// When counting last began, in milliseconds since the Unix epoch. `None` while it is off.
+    since: Mutex<Option<u64>>,
+    pub(crate) report_interval: Duration,
     #[debug(skip)]
     leader: Box<dyn Leader>,
     node: NodeName,
@@ -107,12 +117,26 @@ impl Callers {
         Self {
             totals: Mutex::new(Totals { round: 0, table: Table::new(config.max_callers) }),
             progress: tokio::sync::Mutex::default(),
-            since: clock::timestamp().0,
+            since: Mutex::default(),
             report_interval: config.report_interval,
             leader,
             node,
             classify,
         }
+    }
+
+    pub(crate) fn set_counting(&self, is_counting: bool) {
+        *self.since.lock() = is_counting.then(|| clock::timestamp().0);
+    }
+
+    pub(crate) fn agent_count(&self) -> usize {
+        self.leader.agent_count()
+    }
+
+    /// Returns whether anything has changed since the last report.
+    pub(crate) async fn has_news(&self) -> bool {
+        let progress = self.progress.lock().await;
+        progress.round != self.totals.lock().round || progress.since != *self.since.lock()
     }
 
     /// Adds the counts of a buffer.
@@ -158,17 +182,28 @@ impl Callers {
     /// Sends the totals that the leader lacks. `has_dropped` says that some queries were not counted.
     pub(crate) async fn report(&self, has_dropped: bool) -> Result<(), ReportError> {
         let mut progress = self.progress.lock().await;
-        let is_incomplete = has_dropped || self.totals.lock().table.is_service_part_full();
+        let since = *self.since.lock();
+        if since.is_none() && progress.since.is_none() {
+            return Ok(());
+        }
+        let header = Report {
+            node: self.node.to_string(),
+            since: since.unwrap_or(0),
+            // The last report says that the counting has stopped.
+            lifetime: if since.is_some() { LIFETIME_MILLIS } else { 0 },
+            is_incomplete: has_dropped || self.totals.lock().table.is_service_part_full(),
+            rows: Vec::new(),
+        };
         // If the first pass finds a new table, it resets the progress, and the second pass sends
         // all totals to that table.
         for _ in 0..2 {
             let Changes { round, rows } = self.changes(progress.round);
-            let table_id = self.submit(&rows, is_incomplete, progress.table_id).await?;
+            let table_id = self.submit(&header, &rows, progress.table_id).await?;
             if table_id == progress.table_id {
-                progress.round = round;
+                *progress = Progress { table_id, round, since };
                 break;
             }
-            *progress = Progress { table_id, round: 0 };
+            *progress = Progress { table_id, round: 0, ..*progress };
         }
         Ok(())
     }
@@ -177,8 +212,8 @@ impl Callers {
     /// Stops as soon as the leader returns an ID other than `known_table_id`.
     async fn submit(
         &self,
+        header: &Report,
         rows: &[Reported],
-        is_incomplete: bool,
         known_table_id: u64,
     ) -> Result<u64, ReportError> {
         let mut chunks: Vec<&[Reported]> = rows.chunks(MAX_REPORT_ROWS).collect();
@@ -186,18 +221,8 @@ impl Callers {
             // An empty report shows the leader that this agent is still counting callers.
             chunks.push(&[]);
         }
-        // The lifetime is how long the leader regards this agent as reporting. It spans several
-        // intervals, because a report may fail, as during an election.
-        let lifetime_seconds = 3 * self.report_interval.as_secs() + 5;
-
         for chunk in chunks {
-            let report = Report {
-                node: self.node.to_string(),
-                since: self.since,
-                lifetime: 1_000 * lifetime_seconds,
-                is_incomplete,
-                rows: chunk.to_vec(),
-            };
+            let report = Report { rows: chunk.to_vec(), ..header.clone() };
             let table_id = self.leader.submit(report).await?;
             if table_id != known_table_id {
                 return Ok(table_id);
@@ -226,6 +251,10 @@ mod tests {
     struct RecordingLeader(Arc<Mutex<Inbox>>);
 
     impl Leader for RecordingLeader {
+        fn agent_count(&self) -> usize {
+            1
+        }
+
         fn submit(&self, report: Report) -> Submission<'_> {
             let mut inbox = self.0.lock();
             inbox.reports.push(report);
@@ -256,7 +285,7 @@ mod tests {
             let agent = Self { tap: Tap::default(), inbox };
             *agent.tap.0.callers.lock() = Some(Arc::new(callers));
             // The tap now has a place for the totals, but counting must also be switched on.
-            agent.tap.count_callers();
+            agent.tap.set_counting(true);
             agent.report().await;
             agent
         }
@@ -306,12 +335,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn empty_report_lasts_for_three_intervals_and_five_seconds() {
+    async fn empty_report_lasts_for_three_of_the_longest_delays() {
         let reports = Agent::new(1_000).await.report().await;
         assert_eq!(reports.len(), 1);
         assert_eq!(reports[0].node, "n1");
-        // The default interval is 10 s, and the lifetime is in milliseconds.
-        assert_eq!(reports[0].lifetime, 35_000);
+        assert_eq!(reports[0].lifetime, 1_800_000);
         assert!(reports[0].rows.is_empty());
         assert!(!reports[0].is_incomplete);
     }
@@ -362,5 +390,17 @@ mod tests {
         let agent = Agent::new(1_000).await;
         agent.tap.0.uncounted.inc();
         assert!(agent.report().await[0].is_incomplete);
+    }
+
+    #[tokio::test]
+    async fn end_of_the_counting_is_reported_once() {
+        let agent = Agent::new(1_000).await;
+
+        agent.tap.set_counting(false);
+        agent.answer(FOUND, "web.service.consul", 1);
+
+        let reports = agent.report().await;
+        assert!(reports[0].lifetime == 0 && reports[0].rows.is_empty());
+        assert!(agent.report().await.is_empty());
     }
 }

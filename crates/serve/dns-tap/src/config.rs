@@ -18,12 +18,15 @@ keys! {
         socket: Option<String> => key_with("dns_config.dnstap.socket", |field| socket(field).map(Some)),
         /// The identity in dnstap's messages. Default: the node's name.
         identity: Option<String> => key("dns_config.dnstap.identity"),
-        /// Counts which clients ask for which services, for `herald dns callers`.
-        counts_callers: bool => key("dns_config.callers.enabled"),
+        /// Counts which clients ask for which services, for `herald dns callers` and the console's map.
+        /// The kernel answers no queries meanwhile. Default: `true`, unless
+        /// `dns_config.kernel_interfaces` is set.
+        counts_callers: Option<bool> => key("dns_config.callers.enabled").reloads(),
         /// Maximum number of pairs of a client and a service that this agent counts. It counts a quarter as
         /// many for names that do not exist.
         max_callers: usize = 16_384 => integer("dns_config.callers.max_entries", 16..=1_000_000),
-        /// Time between two reports of the counts to the leader.
+        /// Time between two reports of the counts to the leader. With more than 20 agents, the time
+        /// grows in proportion, up to ten minutes.
         report_interval: Duration = Duration::from_secs(10)
             => duration_within("dns_config.callers.report_interval", Duration::from_millis(100)..=Duration::from_secs(600)),
     }

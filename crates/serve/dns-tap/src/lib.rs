@@ -13,7 +13,7 @@
 //!
 //! # Invariants
 //!
-//! - While nobody listens, a batch of queries costs one atomic load, and no task runs.
+//! - While nobody listens, a batch of queries costs one atomic load.
 //! - A worker never waits, and does not allocate once its buffers exist. What does not fit is dropped
 //!   and counted, so a reader that stalls costs no query and delays no other reader.
 //! - Names are escaped wherever they leave this crate as text.
@@ -28,6 +28,7 @@ mod fixtures;
 mod outlet;
 mod producer;
 mod query_log;
+mod schedule;
 mod shared;
 mod tail;
 
@@ -40,7 +41,6 @@ use prometheus_client::metrics::counter::Counter;
 
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
-use herald_runtime::retry::FailureLog;
 use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::Reader;
 use herald_types::{NodeName, Transport};
@@ -52,14 +52,12 @@ use self::callers::{Callers, Leader, ReportError};
 pub use self::config::Config;
 use self::outlet::{Format, Outlet};
 pub use self::producer::{Batch, Producer};
+use self::schedule::Schedule;
 use self::shared::Shared;
 pub use self::tail::Tail;
 
 /// How long an answer may wait in a buffer that is not filling up, while an outlet is open.
 const OUTLET_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long a count may wait in a buffer that is not filling up, while no outlet is open.
-const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The `sample` of an outlet that writes every answer that it selects.
 const NO_SAMPLING: u64 = 1;
@@ -88,7 +86,7 @@ impl Tap {
         tap
     }
 
-    /// Opens the configured outlets. If `config` enables it, also counts callers and reports them
+    /// Opens the configured outlets. After [`Self::set_counting`], it also reports the callers
     /// to `leader`. `classify` returns what the name of a question in wire format asks for, or
     /// `None` if the name is outside the catalog's domain.
     ///
@@ -116,24 +114,25 @@ impl Tap {
             let tail = self.open(Filter::default(), Format::Dnstap(identity), NO_SAMPLING);
             tasks.spawn_named("dnstap", dnstap::send(tail, socket));
         }
-        if config.counts_callers {
-            let callers = Callers::new(config, node, Box::new(leader), Box::new(classify));
-            *self.0.callers.lock() = Some(Arc::new(callers));
-            self.count_callers();
-            let reporting = report_periodically(self.clone(), config.report_interval);
-            tasks.spawn_named("dns-callers", reporting);
-        }
+        let callers = Arc::new(Callers::new(config, node, Box::new(leader), Box::new(classify)));
+        *self.0.callers.lock() = Some(Arc::clone(&callers));
+        tasks.spawn_named("dns-callers", self.clone().report_periodically(callers));
         Ok(())
     }
 
-    /// Makes the producers count callers.
-    pub fn count_callers(&self) {
-        self.0.is_counting.store(true, Ordering::Relaxed);
+    /// Starts or stops the counting of callers. The counts so far remain.
+    pub fn set_counting(&self, is_counting: bool) {
+        if self.0.is_counting.swap(is_counting, Ordering::Relaxed) == is_counting {
+            return;
+        }
+        if let Some(callers) = &*self.0.callers.lock() {
+            callers.set_counting(is_counting);
+        }
         // The outlets stay as they are, but `change_outlets` also recomputes `is_active`.
         self.0.change_outlets(|_| {});
     }
 
-    /// Reports this agent's callers to the leader, if it counts them.
+    /// Reports this agent's callers to the leader now, if it counts them.
     ///
     /// # Errors
     /// [`Leader::submit`] failed.
@@ -143,6 +142,24 @@ impl Tap {
         };
         self.drain().await;
         callers.report(self.0.uncounted.get() > 0).await
+    }
+
+    async fn report_periodically(self, callers: Arc<Callers>) {
+        // Agents that have started together must not report together.
+        let mut schedule = Schedule::new(callers.report_interval, rand::random());
+        loop {
+            tokio::time::sleep(callers.report_interval).await;
+            if self.0.has_records() {
+                self.drain().await;
+            }
+            // Whatever makes a report fail, such as a lost leader, is logged where it is detected.
+            if schedule.tick(callers.agent_count(), callers.has_news().await)
+                && let Err(error) = callers.report(self.0.uncounted.get() > 0).await
+            {
+                tracing::debug!("cannot report the callers of services, will retry: {error}");
+                schedule = Schedule::new(callers.report_interval, rand::random());
+            }
+        }
     }
 
     /// Returns whether anything must see each answer.
@@ -191,14 +208,9 @@ impl Tap {
     /// Drains the buffers at an interval, and whenever one is filling up.
     async fn run(self) {
         loop {
-            let interval = if !self.is_active() {
-                // Sleep until `wake` signals that the tap has become active.
-                Duration::MAX
-            } else if self.0.outlets.load().is_empty() {
-                COUNT_INTERVAL
-            } else {
-                OUTLET_INTERVAL
-            };
+            // Counts can wait for the next report, so without an outlet only `wake` ends the sleep.
+            let interval =
+                if self.0.outlets.load().is_empty() { Duration::MAX } else { OUTLET_INTERVAL };
             drop(tokio::time::timeout(interval, self.0.wake.notified()).await);
             self.drain().await;
         }
@@ -209,21 +221,6 @@ impl Tap {
         let shared = Arc::clone(&self.0);
         // This fails only while the agent is stopping.
         drop(spawn_blocking(move || shared.drain()).await);
-    }
-}
-
-async fn report_periodically(tap: Tap, interval: Duration) {
-    let mut failure_log = FailureLog::default();
-    loop {
-        tokio::time::sleep(interval).await;
-        match tap.report_callers().await {
-            Ok(()) => failure_log.succeeded(|| {
-                tracing::info!("reporting the callers of services again");
-            }),
-            Err(error) => failure_log.failed(|| {
-                tracing::warn!("cannot report the callers of services, will retry: {error}");
-            }),
-        }
     }
 }
 
@@ -267,7 +264,7 @@ mod tests {
     #[test]
     fn counting_keeps_the_tap_active_without_a_tail() {
         let tap = Tap::default();
-        tap.count_callers();
+        tap.set_counting(true);
         drop(tap.tail(Filter::default()));
         assert!(tap.is_active());
     }

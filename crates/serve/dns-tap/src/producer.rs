@@ -121,7 +121,7 @@ mod tests {
 
     fn counting_producer() -> Producer {
         let tap = Tap::default();
-        tap.count_callers();
+        tap.set_counting(true);
         tap.producer()
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct Shared {
     pub(crate) spare: Mutex<Buffer>,
     /// Signalled when a buffer is filling up, or the outlets have changed.
     pub(crate) wake: Notify,
-    /// `None` unless the tap was started with the counting of callers.
+    /// `None` until the tap is started.
     pub(crate) callers: Mutex<Option<Arc<Callers>>>,
     /// Gives access to the kernel's table of answers, which `change_outlets` empties. `None` in a
     /// default tap.
@@ -104,6 +104,11 @@ impl Shared {
             None => apply(),
         }
         self.wake.notify_one();
+    }
+
+    /// Returns whether a drain would find anything.
+    pub(crate) fn has_records(&self) -> bool {
+        !self.common.is_empty() || self.shards.lock().iter().any(|shard| !shard.is_empty())
     }
 
     /// Passes everything that has been recorded to the outlets and the callers. This blocks.

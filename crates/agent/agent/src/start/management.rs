@@ -51,6 +51,7 @@ pub(super) fn start(
         backups: operations.backups,
         local: local.clone(),
         dns_settings,
+        tap: core.explainer.as_ref().map(|explainer| explainer.tap().clone()),
         capacity: Arc::clone(core.api.capacity()),
         max_rpc_connections_per_client: listener.map(rpc::Listener::max_conns_per_client),
         request_limiter: Arc::clone(&request_limiter),

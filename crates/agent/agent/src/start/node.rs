@@ -36,13 +36,15 @@ fn start_tap(core: &Core<'_>) -> Result<(), StartError> {
         return Ok(());
     };
     let node = core.config.identity.node.clone();
-    let leader = ApiLeader(core.api.clone());
+    let leader = ApiLeader { api: core.api.clone(), peers: core.peers.clone() };
     let classifier = explainer.clone();
     let classify = move |name: &[u8]| classifier.classify(name);
     explainer
         .tap()
         .start(&core.config.tap, node, leader, classify, &core.layers.middle)
-        .map_err(StartError::QueryLog)
+        .map_err(StartError::QueryLog)?;
+    explainer.tap().set_counting(core.config.counts_callers());
+    Ok(())
 }
 
 /// Starts the local services and checks, including those defined in files.

@@ -84,6 +84,14 @@ fn flag(flag: &'static str, key: &'static str, value: SettingValue) -> Setting {
 }
 
 #[test]
+fn callers_are_counted_by_default_unless_the_kernel_answers() {
+    let counts = |keys| read(&format!(r#"{{"dns_config": {{{keys}}}}}"#)).unwrap().counts_callers();
+    assert!(counts(""));
+    assert!(!counts(r#""kernel_interfaces": ["lo"]"#));
+    assert!(counts(r#""kernel_interfaces": ["lo"], "callers": {"enabled": true}"#));
+}
+
+#[test]
 fn dev_mode_is_one_server_on_loopback() {
     let config = load(&[], Vec::new()).unwrap();
     assert!(config.identity.development && config.identity.server && config.http.ui);
