@@ -261,8 +261,36 @@ async fn callers_are_those_of_the_agents_whose_log_the_token_may_read() {
     // counts. It may not read the catalog either, so the caller's node and services are empty.
     let visible = callers(&pair.client, &format!("service=shop&token={secret}")).await;
     assert_eq!(visible, ["shop 127.4.0.1  [] 1"]);
+    let graph = async |token: &str| {
+        get(pair.client.http_address(), &format!("/v1/dns/callers?graph&token={token}"))
+            .await
+            .text()
+    };
+    assert!(graph("root").await.contains("shop") && !graph(secret).await.contains("shop"));
     let headers = [("X-Consul-Token", secret)];
     let refused = request(pair.server.http_address(), "GET", "/v1/dns/callers", &headers, "").await;
     assert_eq!(refused.status, 403);
     pair.stop().await;
+}
+
+#[tokio::test]
+async fn callers_are_counted_by_default_and_a_reload_switches_that() {
+    let directory = Directory::new();
+    directory.write("c.json", "{}");
+    let agent = TestAgent::with_config_dir(&directory).await;
+    agent.wait_until_registered().await;
+
+    for (settings, agents, queries) in
+        [(json!({}), 1, 1), (json!({"enabled": false}), 0, 1), (json!({}), 1, 2)]
+    {
+        directory.write("c.json", &json!({"dns_config": {"callers": settings}}).to_string());
+        agent.put("/v1/agent/reload", Value::Null).await;
+
+        ask_from(&agent, "127.4.0.1", &[b"consul"]).await;
+
+        let expected = [format!("consul 127.4.0.1 n1 [consul] {queries}")];
+        eventually(async || callers(&agent, "service=consul").await == expected).await;
+        assert_eq!(get(agent.http_address(), "/v1/dns/callers").await.json()["Agents"], agents);
+    }
+    agent.stop().await;
 }

@@ -96,12 +96,18 @@ async fn guarded(LocalCall(call): LocalCall) -> ApiResult<Response> {
 ///
 /// - `service`: Selects the callers of this service.
 /// - `missing`: Lists the names that were asked for and do not exist instead.
+/// - `graph`: Lists the 10,000 busiest `Edges` instead. Each leads `From` a service, node or address, as
+///   its `Kind` says, `To` a service. It is `Ambiguous` if other services share the caller's addresses.
 ///
 /// Answer: object.
 async fn callers(call: Call) -> ApiResult<Response> {
     call.authorize_agent(Access::Read).await?;
     let service = call.query.get("service").unwrap_or_default().to_owned();
-    let list = List { service, is_missing: call.query.flag("missing")? };
+    let list = List {
+        service,
+        is_missing: call.query.flag("missing")?,
+        is_graph: call.query.flag("graph")?,
+    };
 
     if let Some(explainer) = &call.app.explainer {
         // Send this agent's counts to the servers first, so that the list includes the latest. A

@@ -3,10 +3,14 @@
 //! that write and read it. The table is not replicated. An agent that meets a new leader reports
 //! everything again.
 
+mod clients;
+mod graph;
+
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use itertools::Itertools as _;
 use quick_cache::unsync::Cache;
 use tokio::sync::Mutex;
 
@@ -14,10 +18,13 @@ use herald_api::{Api, MethodError, Permission, Permissions, Resource, Server, To
 use herald_runtime::clock;
 use herald_runtime::task::spawn_blocking;
 use herald_store::State;
-use herald_store::catalog::state::{AddressOwner, Catalog};
-use herald_types::{NodeName, RequestContext, ServiceName, is_localhost};
+use herald_store::catalog::state::Catalog;
+use herald_types::{NodeName, RequestContext, is_localhost};
 use herald_wire::callers::{MAX_REPORT_ROWS, Report, Reported, Table};
 use herald_wire::{decode, encode, record};
+
+use self::clients::{QueryCount, SumKey, identify, owner_of};
+pub use self::graph::Edge;
 
 /// Maximum number of agents in the leader's table.
 const MAX_AGENTS: usize = 16_384;
@@ -25,6 +32,8 @@ const MAX_AGENTS: usize = 16_384;
 const MAX_CALLERS: usize = 131_072;
 /// Maximum number of callers in a response.
 const MAX_LISTED: usize = 1_000;
+/// Maximum number of edges in a response.
+const MAX_EDGES: usize = 10_000;
 
 /// Maximum time for which an agent counts as reporting after its last report.
 const MAX_LIFETIME_MILLIS: u64 = 3_600_000;
@@ -40,11 +49,14 @@ record! {
     List {
         "Service" service: String,
         "Missing" is_missing: bool,
+        // Asks for `Edges` instead of `Callers`.
+        "Graph" is_graph: bool [rpc_omit_zero],
     }
 
     /// The callers that the agents have counted, the most recent first.
     CallerList: Deserialize {
         "Callers" callers: Vec<Caller>,
+        "Edges" edges: Vec<Edge> [rpc_omit_zero] => omit_zero,
         // How many more there are.
         "Omitted" omitted: u64,
         // Whether callers may be missing, because a table was full.
@@ -61,6 +73,8 @@ record! {
         "Client" client: String,
         "Node" node: String,
         "Services" services: Vec<String>,
+        // How many more services there are.
+        "OmittedServices" omitted_services: u64 [rpc_omit_zero] => omit_zero,
         "Queries" queries: u64,
         "LastSeen" last_seen: u64 => time,
     }
@@ -81,23 +95,6 @@ struct CallerKey {
     name: String,
     client: IpAddr,
     agent: NodeName,
-}
-
-/// Identifies one client's queries for one name, at all agents.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct SumKey<'a> {
-    name: &'a str,
-    client: IpAddr,
-    /// The reporting agent, if the client runs on that agent's own machine. Such clients have the
-    /// same loopback address at every agent, and must not be added up.
-    local_agent: Option<&'a NodeName>,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct QueryCount {
-    queries: u64,
-    /// The time of the last query, in milliseconds since the Unix epoch.
-    last_seen: u64,
 }
 
 /// An agent that reports its callers. Times are milliseconds since the Unix epoch.
@@ -150,6 +147,10 @@ impl Totals {
 /// There is no leader, it does not know the method, or the agent's token may not write its node.
 pub async fn submit(api: &Api, report: Report) -> Result<u64, MethodError> {
     let context = api.own_context(TokenKind::Agent);
+    if api.may_reach_consul(&context) {
+        // They would log each call as an error.
+        return Err(MethodError::invalid("Consul's servers do not collect callers"));
+    }
     api.write(&context, Submit(report)).await
 }
 
@@ -250,31 +251,32 @@ impl List {
             return CallerList::default();
         }
 
-        let mut sums = Vec::from_iter(self.sum_counts(&mut totals.callers, catalog, permissions));
-        sums.sort_by_key(|(_, sum)| Reverse(sum.last_seen));
-        let omitted = sums.len().saturating_sub(MAX_LISTED) as u64;
-        let callers = sums
-            .into_iter()
-            .take(MAX_LISTED)
-            .map(|(key, sum)| Caller::from_sum(&key, sum, catalog, permissions))
-            .collect();
+        let sums = self.sum_counts(&mut totals.callers, catalog, permissions);
+        let rows = if self.is_graph {
+            let mut edges = graph::edges(&sums, catalog, permissions);
+            let omitted = edges.len().saturating_sub(MAX_EDGES) as u64;
+            edges.truncate(MAX_EDGES);
+            CallerList { edges, omitted, ..CallerList::default() }
+        } else {
+            most_recent(sums, catalog, permissions)
+        };
 
         let now = clock::timestamp().0;
         let reporters: Vec<&Reporter> = totals
             .agents
             .iter()
             .filter(|(agent, reporter)| {
-                can_read_agent(permissions, agent) && now < reporter.expires
+                let is_alive = catalog.node(agent).is_some_and(|node| !node.has_failed());
+                can_read_agent(permissions, agent) && is_alive && now < reporter.expires
             })
             .map(|(_, reporter)| reporter)
             .collect();
         CallerList {
-            callers,
-            omitted,
             is_incomplete: totals.callers.is_service_part_full()
                 || reporters.iter().any(|reporter| reporter.is_incomplete),
             agents: reporters.len() as u64,
             since: reporters.iter().map(|reporter| reporter.since).max().unwrap_or(0),
+            ..rows
         }
     }
 
@@ -311,6 +313,22 @@ impl List {
     }
 }
 
+/// Lists the most recent callers.
+fn most_recent(
+    sums: BTreeMap<SumKey<'_>, QueryCount>,
+    catalog: &Catalog,
+    permissions: &Permissions,
+) -> CallerList {
+    let omitted = sums.len().saturating_sub(MAX_LISTED) as u64;
+    let callers = sums
+        .into_iter()
+        .sorted_by_key(|(_, sum)| Reverse(sum.last_seen))
+        .take(MAX_LISTED)
+        .map(|(key, sum)| Caller::from_sum(&key, sum, catalog, permissions))
+        .collect();
+    CallerList { callers, omitted, ..CallerList::default() }
+}
+
 impl Caller {
     fn from_sum(
         key: &SumKey<'_>,
@@ -323,6 +341,7 @@ impl Caller {
             name: key.name.to_owned(),
             client: key.client.to_string(),
             node: node.unwrap_or_default(),
+            omitted_services: services.len().saturating_sub(MAX_SERVICES) as u64,
             services: services.into_iter().take(MAX_SERVICES).collect(),
             queries: sum.queries,
             last_seen: sum.last_seen,
@@ -338,56 +357,4 @@ fn has_valid_name(row: &Reported) -> bool {
 
 fn can_read_agent(permissions: &Permissions, name: &NodeName) -> bool {
     permissions.allows(Resource::Agent.read(name.as_str()))
-}
-
-fn can_read_node(permissions: &Permissions, name: &NodeName) -> bool {
-    permissions.allows(Resource::Node.read(name.as_str()))
-}
-
-fn can_read_service(permissions: &Permissions, name: &ServiceName) -> bool {
-    permissions.allows(Resource::Service.read(name.as_str()))
-}
-
-fn owner_of(catalog: &Catalog, ip: IpAddr, permissions: &Permissions) -> Option<AddressOwner> {
-    catalog.visible_owner_of(
-        ip,
-        |name| can_read_node(permissions, name),
-        |name| can_read_service(permissions, name),
-    )
-}
-
-/// Returns the node of a client, and the services that may have sent its queries, as far as they are
-/// readable with `permissions`. `agent` is set for a client on that agent's own machine.
-fn identify(
-    catalog: &Catalog,
-    client: IpAddr,
-    agent: Option<&NodeName>,
-    permissions: &Permissions,
-) -> (Option<String>, BTreeSet<String>) {
-    let owner = match agent {
-        Some(name) => can_read_node(permissions, name).then(|| AddressOwner::Node(name.clone())),
-        None => owner_of(catalog, client, permissions),
-    };
-    match owner {
-        Some(AddressOwner::Service(name)) => {
-            let node = catalog
-                .service(&name)
-                .into_iter()
-                .flat_map(|service| service.instances())
-                .filter(|instance| instance.service.address.ip() == Some(client))
-                .find(|instance| can_read_node(permissions, &instance.node))
-                .map(|instance| instance.node.to_string());
-            (node, [name.to_string()].into())
-        }
-        Some(AddressOwner::Node(name)) => {
-            let services = catalog
-                .node(&name)
-                .into_iter()
-                .flat_map(|node| node.instances())
-                .filter(|instance| can_read_service(permissions, &instance.service.name))
-                .map(|instance| instance.service.name.to_string());
-            (Some(name.to_string()), services.collect())
-        }
-        None => (None, BTreeSet::new()),
-    }
 }
