@@ -63,9 +63,13 @@ pub(super) fn start(
 
     // Only a server has the history of changes that the activity chart counts.
     let changes = raft.is_some().then(|| ChangeCounter::new(reader.clone()));
-    let totals = move || Counts {
-        queries: dns.as_ref().map_or(0, |handle| handle.totals().received),
-        changes: changes.as_ref().map(ChangeCounter::count),
+    let totals = move || {
+        let udp = dns.as_ref().map(dns::Handle::totals).unwrap_or_default();
+        Counts {
+            queries: udp.received,
+            errors: udp.errors + udp.shed,
+            changes: changes.as_ref().map(ChangeCounter::count),
+        }
     };
 
     let doctor = Doctor {

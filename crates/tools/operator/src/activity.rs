@@ -19,6 +19,8 @@ const MAX_SAMPLES: usize = 60;
 pub struct Counts {
     /// DNS queries over UDP.
     pub queries: u64,
+    /// Those that were shed, or got an RCODE other than NOERROR and NXDOMAIN.
+    pub errors: u64,
     /// Entries added to the catalog's history of changes. `None` on a client agent, which has no
     /// history.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -34,7 +36,11 @@ impl Counts {
             (None, Some(_)) => Some(0),
             (_, None) => None,
         };
-        Self { queries: self.queries.saturating_sub(start.queries), changes }
+        Self {
+            queries: self.queries.saturating_sub(start.queries),
+            errors: self.errors.saturating_sub(start.errors),
+            changes,
+        }
     }
 }
 
@@ -83,7 +89,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_last_hour_is_kept() {
         let start = clock::now();
-        let totals = move || Counts { queries: (clock::now() - start).as_secs(), changes: None };
+        let totals =
+            move || Counts { queries: (clock::now() - start).as_secs(), ..Counts::default() };
         let activity = Activity::start(totals, &Tasks::new());
 
         tokio::time::sleep(Duration::from_secs(2 * 3_600 + 10)).await;
@@ -95,7 +102,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn changes_are_counted_per_minute_and_never_negative() {
-        let current = Arc::new(Mutex::new(Counts { queries: 9, changes: Some(100) }));
+        let current = Arc::new(Mutex::new(Counts { queries: 9, errors: 0, changes: Some(100) }));
         let shared = Arc::clone(&current);
         let tasks = Tasks::new();
         let activity = Activity::start(move || *shared.lock(), &tasks);

@@ -120,6 +120,8 @@ pub struct DatagramTotals {
     pub received: u64,
     /// Answers sent.
     pub answered: u64,
+    /// Those answers whose RCODE is neither NOERROR nor NXDOMAIN.
+    pub errors: u64,
     /// Queries that were shed (discarded under overload) because they had waited too long.
     pub shed: u64,
     /// Datagrams that were not queries, or were left unanswered because of a bug.
@@ -207,6 +209,12 @@ impl MetricsShard {
         self.received.add_atomic(count);
         self.questions[type_index(qtype)].add_atomic(count);
         self.answers[Rcode::NoError as usize].add_atomic(count);
+    }
+
+    fn errors(&self) -> u64 {
+        let regular = [Rcode::NoError as usize, Rcode::NxDomain as usize];
+        let errors = self.answers.iter().enumerate().filter(|(rcode, _)| !regular.contains(rcode));
+        errors.map(|(_, counter)| counter.get()).sum()
     }
 
     fn answered(&self) -> u64 {
@@ -318,6 +326,7 @@ impl DnsMetrics {
         DatagramTotals {
             received: sum(|shard| &shard.received),
             answered: answered_by_workers + self.slow.answered(),
+            errors: self.workers.iter().map(MetricsShard::errors).sum::<u64>() + self.slow.errors(),
             shed: sum(|shard| &shard.shed),
             dropped: sum(|shard| &shard.dropped),
             refused: refused_for_workers + self.slow.send_errors.get(),

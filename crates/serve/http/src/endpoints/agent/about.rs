@@ -39,7 +39,8 @@ async fn diagnosis(LocalCall(call): LocalCall) -> ApiResult<Json<serde_json::Val
 /// `GET /v1/agent/activity`: Counts this agent's DNS queries and the catalog's changes in each minute
 /// of the last hour.
 ///
-/// Each entry has `Queries` over UDP and, on a server, `Changes`. The last is the current minute.
+/// Each entry has `Queries` over UDP, the `Errors` among them (NXDOMAIN is none) and, on a server,
+/// `Changes`. The last is the current minute.
 ///
 /// Answer: list of object.
 async fn activity(LocalCall(call): LocalCall) -> ApiResult<Json<serde_json::Value>> {
