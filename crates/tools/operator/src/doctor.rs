@@ -44,6 +44,10 @@ const SYNC_BYTES: usize = 4_096;
 const SECONDS_PER_DAY: i64 = 24 * 3_600;
 /// How long before its expiry a certificate is reported.
 const EXPIRY_WARNING_DAYS: i64 = 14;
+const DAYS_PER_YEAR: i64 = 365;
+/// A certificate that is valid for this long has no real expiry. X.509 requires a date all the
+/// same, so issuers use one such as the year 4096 or 9999 (RFC 5280 §4.1.2.5).
+const NO_EXPIRY_YEARS: i64 = 100;
 
 /// The parts of an agent that the checks look at.
 #[derive(Debug)]
@@ -384,11 +388,16 @@ fn check_certificate(protocol: Protocol, expiry: i64, now: u64) -> Finding {
     let check = format!("certificate for {}", <&str>::from(protocol));
     let seconds_left = expiry.saturating_sub_unsigned(now);
     let whole_days = seconds_left / SECONDS_PER_DAY;
+    let whole_years = whole_days / DAYS_PER_YEAR;
     let fix = "replace its files; the agent loads them without a restart";
     if seconds_left <= 0 {
         Status::Failure.finding(&check, "it has expired", fix)
     } else if whole_days < EXPIRY_WARNING_DAYS {
         Status::Warning.finding(&check, format!("it expires within {} days", whole_days + 1), fix)
+    } else if whole_years >= NO_EXPIRY_YEARS {
+        Status::Ok.finding(&check, "it does not expire", "")
+    } else if whole_years > 1 {
+        Status::Ok.finding(&check, format!("it is valid for {whole_years} more years"), "")
     } else {
         Status::Ok.finding(&check, format!("it is valid for {whole_days} more days"), "")
     }

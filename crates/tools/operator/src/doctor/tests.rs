@@ -192,6 +192,9 @@ fn timing_a_sync_leaves_no_file_and_needs_the_directory() {
 #[test]
 fn certificate_is_reported_from_14_days_before_its_expiry() {
     for (remaining, expected) in [
+        (755_000 * DAY, "ok: it does not expire"),
+        (730 * DAY, "ok: it is valid for 2 more years"),
+        (729 * DAY, "ok: it is valid for 729 more days"),
         (14 * DAY, "ok: it is valid for 14 more days"),
         (14 * DAY - 1, "warning: it expires within 14 days"),
         (DAY, "warning: it expires within 2 days"),
