@@ -8,6 +8,7 @@ import { button, copy, facts, href, notify, refusal, route } from "./widgets.js"
 const JUMPS = {
   o: "",
   s: "services",
+  m: "map",
   n: "nodes",
   c: "cluster",
   d: "dns",
@@ -16,6 +17,9 @@ const JUMPS = {
   l: "sessions",
   h: "history",
 };
+
+/** Matches the labels of the buttons that are shown in red. */
+const DESTRUCTIVE = /^(Delete|Deregister|Remove|End)\b/;
 
 const FOCUSABLE = "summary, a, button";
 
@@ -50,7 +54,7 @@ export function showKeys() {
     "Keyboard shortcuts",
     facts([
       ["/ or Ctrl-K", "search; Enter opens the first result"],
-      ["j, k", "next row, row before"],
+      ["j, k", "next row, previous row"],
       ["Enter", "open"],
       ["Escape", "back"],
       ...Object.entries(JUMPS).map(([letter, page]) => [`g ${letter}`, page || "overview"]),
@@ -107,15 +111,16 @@ export function listen() {
 }
 
 /** Makes a write button, unless the console is read-only. */
-export const writeButton = (text, action) => !settings.readOnly && button(text, () => attempt(action));
+export const writeButton = (text, action) =>
+  !settings.readOnly && button(text, () => attempt(action), { class: DESTRUCTIVE.test(text) && "danger" });
 
 /** Runs an action, and shows its error until it is dismissed. */
 export async function attempt(action) {
   try {
     await action();
   } catch (error) {
-    const doubt = error.status === 0 && h("p", "The write may have been carried out all the same.");
-    inform("That did not work", error.status === 403 ? refusal(error.message) : h("p.problem", error.message), doubt);
+    const caveat = error.status === 0 && h("p", "The write may have succeeded anyway.");
+    inform("The request failed", error.status === 403 ? refusal(error.message) : h("p.problem", error.message), caveat);
   }
 }
 

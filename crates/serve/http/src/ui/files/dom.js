@@ -38,7 +38,7 @@ function renderChildren(parent, children) {
       const kind = child.tag ? `${child.tag} ${child.key}` : "text";
       counts.set(kind, (counts.get(kind) ?? 0) + 1);
       const name = `${counts.get(kind)} ${kind}`;
-      const node = old.get(name) ?? (child.tag ? document.createElement(child.tag) : new Text());
+      const node = old.get(name) ?? (child.tag ? create(child.tag, parent) : new Text());
       old.delete(name);
       if (child.tag) update(node, child);
       else if (node.data !== `${child}`) node.data = child;
@@ -51,6 +51,11 @@ function renderChildren(parent, children) {
     if (node === next) next = next.nextSibling;
     else parent.insertBefore(node, next);
   }
+}
+
+function create(tag, parent) {
+  if (tag === "svg" || parent instanceof SVGElement) return document.createElementNS("http://www.w3.org/2000/svg", tag);
+  return document.createElement(tag);
 }
 
 function update(element, { attributes, children }) {

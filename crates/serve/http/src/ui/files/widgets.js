@@ -2,8 +2,9 @@
 
 import { segment, settings, token, withQuery } from "./api.js";
 import { h, render } from "./dom.js";
+import { icon } from "./icons.js";
 
-const SIGNS = { passing: "✓", warning: "!", critical: "✕", planned: "◆" };
+const SIGNS = { passing: "✓", warning: "!", critical: "✕", planned: "◆", neutral: "–" };
 /** Rows drawn above and below the viewport, so that scrolling shows no gap. */
 const SPARE_ROWS = 20;
 /** The accessor ID of requests without a token. */
@@ -38,7 +39,8 @@ export const loginLink = (text = token.get() ? "Use another token" : "Log in") =
   h("a", { href: href("login", "", { next: route().page !== "login" && location.hash }) }, text);
 
 /** Shows why a request was refused, and offers the login. */
-export const refusal = (message) => h("p.problem", message.replace(/\.?$/, ". "), loginLink());
+export const refusal = (message) =>
+  h("p.refusal", icon("tokens"), h("span", message.replace(/\.?$/, ". "), loginLink()));
 
 const twoDigits = (number) => `${number}`.padStart(2, "0");
 
@@ -52,9 +54,33 @@ export const several = (count, noun) => `${grouped(count)} ${noun}${count === 1 
 export const joined = (items, separator = ", ") =>
   items.filter(Boolean).map((item, place) => [place > 0 && separator, item]);
 
-/** Shows a status as a coloured icon and word. */
-export const mark = (status, word = status) =>
-  h(`span.status.${status}`, h("span.sign", { "aria-hidden": "true" }, SIGNS[status]), word);
+/** Shows a status without relying on colour. */
+export const sign = (status) => h("span.sign", { "aria-hidden": "true" }, SIGNS[status]);
+
+/** Shows a status as a chip. */
+export const mark = (status, word = status) => h(`span.status.${status}`, sign(status), word);
+
+/** Shows counts as the parts of a bar. Each key is a status. */
+export const meter = (counts) =>
+  h(
+    "span.meter",
+    { "aria-hidden": "true" },
+    Object.entries(counts).map(([status, count]) => count > 0 && h(`i.${status}`, { style: { flexGrow: count } })),
+  );
+
+/** Explains colours. Each key is a class, and each value its meaning. */
+export const legend = (meanings) =>
+  h(
+    "p.legend",
+    { "aria-hidden": "true" },
+    Object.entries(meanings).map(([tone, meaning]) => h("span", h(`i.${tone}`), meaning)),
+  );
+
+/** Stands in for content that does not exist, and says how it comes about. */
+export const emptyState = (iconName, title, ...advice) =>
+  h("div.empty", icon(iconName), h("strong", title), " ", h("p", advice));
+
+export const isMaintenance = ({ CheckID }) => /^_(node_maintenance$|service_(maintenance|drain):)/.test(CheckID);
 
 /** Returns the time since `time`, in its largest unit. */
 export function age(time) {
@@ -71,15 +97,25 @@ const timeElement = (time, text) =>
 /** Shows the age of a state, and the exact time on hover. */
 export const since = (time) => (time ? timeElement(time, `for ${age(time)}`) : h("span"));
 
+/** Formats a local time as `HH:MM:SS`. */
+export function timeOfDay(time) {
+  const date = new Date(time);
+  return [date.getHours(), date.getMinutes(), date.getSeconds()].map(twoDigits).join(":");
+}
+
 /** Shows a local time, with its date unless that is today. */
 export function clock(time) {
   const date = new Date(time);
   const dayOf = (it) => [it.getFullYear(), it.getMonth() + 1, it.getDate()].map(twoDigits).join("-");
   const day = dayOf(date) === dayOf(new Date()) ? "" : `${dayOf(date)} `;
-  return timeElement(time, day + [date.getHours(), date.getMinutes(), date.getSeconds()].map(twoDigits).join(":"));
+  return timeElement(time, day + timeOfDay(time));
 }
 
-export const firstLine = (text = "") => text.trim().split("\n")[0];
+/** Returns the line that best explains a check's output, as the servers do for their summaries. */
+export function gist(output = "") {
+  const [, status, body] = output.match(/^HTTP \w+ \S+: (.*?) Output:\s+(\S[^]*)/) ?? [];
+  return body ? `HTTP ${status}: ${body.replace(/\s+/g, " ")}` : output.trim().split("\n")[0];
+}
 
 /** Shows the result of an action briefly. `more` may be a button. */
 export function notify(text, more) {
@@ -136,11 +172,15 @@ export function shown(read, view) {
   // Consul servers and older herald servers lack some RPC methods.
   return h(
     "p.problem",
-    message.includes("can't find method") ? "The servers of this datacenter do not have this." : message,
+    message.includes("can't find method") ? "The servers of this datacenter do not support this." : message,
   );
 }
 
 export const section = (title, ...content) => h("section", { key: title.split(" · ")[0] }, h("h2", title), content);
+
+/** Makes a card with a title, and a control beside that. */
+export const panel = (title, control, ...content) =>
+  h("section.card", { key: title }, h("div.card-head", h("h2", title), control), content);
 
 /** Lists `[term, value]` pairs, skipping empty values. */
 export const facts = (pairs) =>
@@ -165,15 +205,18 @@ export const metadata = (pairs) =>
 
 /** The column headings of each kind of list. */
 const HEADINGS = {
-  services: ["Service", "State", "Instances", "Since", "Reason, or tags"],
-  causes: ["Status", "Affects", "Cause", "Since", "Services"],
-  nodes: ["Node", "State", "Address", "Instances", "Since, or RTT", "Reason, or metadata"],
-  instances: ["Instance", "Status", "Node or service", "Address", "DNS", "Since", "Reason, or tags"],
+  services: ["Service", "State", "Instances", "Duration", "Details"],
+  causes: ["Services", "Status", "Affects", "Duration", "Cause"],
+  nodes: ["Node", "State", "Address", "Instances", "RTT", "Details"],
+  instances: ["Instance", "Status", "Node", "Address", "DNS", "Duration", "Details"],
+  "instances.on-node": ["Instance", "Status", "Service", "Address", "", "Duration", "Details"],
+  relations: ["Name", "State", "Path", "Lookups", "Last lookup"],
+  findings: ["Check", "Result", "Details"],
   changes: ["Time", "Change", "From → to", "Output"],
-  servers: ["Server", "Health", "Role", "Address", "Trails leader by", "Version"],
+  servers: ["Server", "Health", "Role", "Address", "Lag", "Version"],
   answers: ["Client", "Status", "Answer", "Notes"],
-  reports: ["Name", "Status", "Node", "Since", "Reason"],
-  callers: ["Name", "Client", "Node", "Lookups", "Last", "Services there"],
+  reports: ["Name", "Status", "Node", "Duration", "Reason"],
+  callers: ["Name", "Client", "Node", "Lookups", "Last lookup", "Services at that address"],
   objects: ["Name", "ID", "Details"],
   queries: ["Query", "Service", "Details"],
 };
@@ -247,24 +290,42 @@ export const choice = (visit, name, label, options) =>
     h(
       "select",
       { value: visit.query[name] || options[0], onchange: (event) => visit.set({ [name]: event.target.value }) },
-      options.map((option) => h("option", option)),
+      options.map((option) => h("option", { key: option }, option)),
     ),
   );
+
+/** Orders `web-9` before `web-10`. */
+export const compareIds = (a, b) => a.length - b.length || Number(a > b) - Number(a < b);
 
 /** Returns whether any of the strings contains `wanted`, ignoring case. */
 export const contains = (wanted = "", ...texts) =>
   texts.some((text) => text?.toLowerCase().includes(wanted.toLowerCase()));
 
+/** Returns the status of a service, which is `planned` if maintenance is why instances are down. */
+export const statusOfService = ({ Status, Maintenance, Up, All }) =>
+  Maintenance > 0 && Maintenance === All - Up ? "planned" : Status;
+
+export function serviceMark(service) {
+  const status = statusOfService(service);
+  return mark(status, { critical: "down", warning: "degraded", passing: "healthy", planned: "maintenance" }[status]);
+}
+
+/** Shows how many instances are up. The bar is a background, since long lists must stay cheap to draw. */
+const availability = ({ Up, All }) =>
+  All
+    ? h("span.availability", { style: { backgroundSize: `${(3 * Up) / All}rem 6px, 3rem 6px` } }, `${Up} of ${All} up`)
+    : h("span.dim", "0 of 0 up");
+
 /** Draws a service's row. */
-export function serviceRow({ Name, Status, Up, All, Since, Output, Count, Maintenance, Meta, Tags = [] }) {
-  const status = Maintenance > 0 && Maintenance === All - Up ? "planned" : Status;
-  const word = { critical: "down", warning: "degraded", passing: "well", planned: "maintenance" }[status];
+export function serviceRow(service) {
+  const { Name, Since, Output, Count, Meta, Tags = [] } = service;
+  const status = statusOfService(service);
   return h(
     `li.is-${status}`,
     { key: Name },
     h("span.name", link("services", Name)),
-    mark(status, word),
-    h("span", `${Up} of ${All} up`),
+    serviceMark(service),
+    availability(service),
     since(Since),
     h("span.why", Meta ? h("code", Meta) : Output ? [Count > 1 && `${Count} × `, h("code", Output)] : Tags.join(", ")),
   );
@@ -278,32 +339,39 @@ export const statusOfNode = ({ Status, Maintenance, Up, All }) =>
 export function nodeRow(node, more, role) {
   const { Name, Address, Status, HasAgent, Up, All, Since, Output, Meta } = node;
   const status = statusOfNode(node);
-  const healthy = Up < All ? `${All - Up} down` : HasAgent ? "alive" : "no agent";
+  const healthy = Up < All ? "degraded" : HasAgent ? "alive" : "external";
   return h(
     `li.is-${status}`,
     { key: Name },
     h("span.name", link("nodes", Name), role && h("small.dim", ` ${role}`)),
     mark(status, node.Maintenance ? "maintenance" : Status === "passing" ? healthy : Status),
     h("span", Address),
-    h("span", `${Up} of ${All} up`),
-    Status === "passing" ? h("span.dim", more) : since(Since),
-    h("span.why", Output ? h("code", Output) : metadata(Meta)),
+    availability(node),
+    h("span.dim", Status === "passing" && more),
+    h("span.why", Output ? [h("code", Output), " ", since(Since)] : metadata(Meta)),
   );
 }
 
 /** Links to the token that made a change. The start of an accessor ID is enough for the command line. */
-const authorOf = (id) => h("span.dim", " by ", link("tokens", id, id === ANONYMOUS ? "anonymous" : id.slice(0, 8)));
+const authorOf = ({ Author, AuthorDescription }) =>
+  Author &&
+  h(
+    "span.dim",
+    " by ",
+    link("tokens", Author, Author === ANONYMOUS ? "anonymous" : AuthorDescription || `token ${Author.slice(0, 8)}`),
+  );
 
 /** Draws a history entry, linked to its service, or else to its node. */
-export function changeRow({ ID, Time, Kind, Text, Service, Node, From, To, Output, Author }) {
-  const status = { failed: "critical", doubted: "warning", maintenance: "planned", alive: "passing" }[To] ?? To;
+export function changeRow(change) {
+  const { ID, Time, Kind, Text, Service, Node, From, To, Output, Summary } = change;
+  const status = { failed: "critical", unreachable: "warning", maintenance: "planned", alive: "passing" }[To] ?? To;
   const isMove = Kind !== "leadership" || From;
   return h(
     "li",
     { key: ID },
     clock(Time),
-    h("span.text", Service ? link("services", Service, Text) : link("nodes", Node, Text), Author && authorOf(Author)),
+    h("span.text", Service ? link("services", Service, Text) : link("nodes", Node, Text), authorOf(change)),
     h("span.dim", isMove && joined([From, Object.hasOwn(SIGNS, status) ? mark(status, To) : To], " → ")),
-    h("span.why", h("code", { title: Output }, firstLine(Output))),
+    h("span.why", h("code", { title: Output }, Summary ?? Output)),
   );
 }
