@@ -3,31 +3,39 @@
 // An agent reverts changes that others make to its node's entries. The exceptions are a removal for good
 // and maintenance in the catalog, which is therefore all that the console offers for the nodes of other agents.
 
-import { curl, dig, herald, nameOf, operand, put, segment, settings, shell, withQuery } from "../api.js";
+import { curl, dig, herald, identity, nameOf, operand, put, segment, settings, shell, withQuery } from "../api.js";
 import { ask, done, writeButton } from "../controls.js";
 import { h } from "../dom.js";
+import { MAX_CHANGES, timeline } from "../timeline.js";
 import {
+  button,
   changeRow,
   choice,
+  compareIds,
   contains,
   copyable,
+  emptyState,
   facts,
   field,
-  firstLine,
+  gist,
   grouped,
   href,
+  isMaintenance,
   link,
+  loginLink,
   longRows,
   mark,
   metadata,
   nodeRow,
   pairs,
+  panel,
   remembered,
   rows,
   section,
   serviceRow,
   several,
   shown,
+  sign,
   since,
   someRows,
   statusOfNode,
@@ -40,13 +48,13 @@ const FILTERS = {
   all: () => true,
   down: ({ Status }) => Status === "critical",
   degraded: ({ Status }) => Status === "warning",
-  well: ({ Status }) => Status === "passing",
+  healthy: ({ Status }) => Status === "passing",
   maintenance: ({ Maintenance }) => Maintenance > 0,
 };
 
 /** Services arrive sorted by name, and the sort is stable. */
 const ORDERS = {
-  trouble: (a, b) => a.Up / a.All - b.Up / b.All || Number(a.Status === "passing") - Number(b.Status === "passing"),
+  health: (a, b) => a.Up / a.All - b.Up / b.All || Number(a.Status === "passing") - Number(b.Status === "passing"),
   name: () => 0,
   size: (a, b) => b.All - a.All,
 };
@@ -55,7 +63,7 @@ const selectServices = remembered((services, { show, sort, name, tag }) =>
   services
     .filter((it) => (!name || contains(name, it.Name)) && (!tag || contains(tag, ...(it.Tags ?? []))))
     .filter(Object.hasOwn(FILTERS, show) ? FILTERS[show] : FILTERS.all)
-    .sort(Object.hasOwn(ORDERS, sort) ? ORDERS[sort] : ORDERS.trouble),
+    .sort(Object.hasOwn(ORDERS, sort) ? ORDERS[sort] : ORDERS.health),
 );
 
 /** Lists all services, each with the reason why instances are not up. */
@@ -74,16 +82,21 @@ function allServices(visit) {
         choice(visit, "show", "Show", Object.keys(FILTERS)),
         choice(visit, "sort", "Sort by", Object.keys(ORDERS)),
       ),
-      shown(services, (all) => longRows("services", selectServices(all, visit.query), serviceRow)),
+      shown(
+        services,
+        (all) =>
+          longRows("services", selectServices(all, visit.query), serviceRow) ||
+          emptyState("services", "No matching services", "Change the filters to see more."),
+      ),
     ],
     command: herald("catalog services", "-tags"),
   });
 }
 
 const CHANGES_SHOWN = 10;
-/** Number and duration of the bars in the last-hour chart. */
-const BARS = 30;
-const BAR_MILLISECONDS = 120000;
+/** The grid shows the least healthy groups, and the least healthy instances of each. */
+const MAX_GROUPS = 12;
+const MAX_CELLS = 120;
 
 /** Shows a service's instances, DNS answer and history. */
 function oneService(visit) {
@@ -92,10 +105,9 @@ function oneService(visit) {
   const type = () => visit.query.type || "SRV";
   const instances = visit.follow(path);
   const agent = visit.once("agent/self");
-  const explanation = visit.along(
-    () => agent.value && withQuery("dns/explain", { name: nameOf(name, agent.value, visit), type: type() }),
-  );
-  const changes = visit.along(withQuery("internal/ui/history", { service: name, limit: 200 }));
+  const explanation = visit.along(() => withQuery("dns/explain", { name: nameOf(name, visit), type: type() }));
+  const changes = visit.along(withQuery("internal/ui/history", { service: name, limit: MAX_CHANGES }));
+  const drawTimeline = timeline(visit, instances, changes);
   const callers = visit.every(10, withQuery("dns/callers", { service: name }));
 
   const row = (instance) => {
@@ -108,8 +120,10 @@ function oneService(visit) {
     return instanceRow(visit, agent.value, instance, { other: link("nodes", Node), report, time });
   };
   const dns = (value) => [
-    value.Notes.map((note) => /dns-(failover|ttl|locality|min-healthy)|^(locality:|skipped on)/.test(note) && h("p", note)),
-    h("p", copyable(dig(agent.value, value.Name, type()))),
+    value.Notes.map(
+      (note) => /dns-(failover|ttl|locality|min-healthy)|^(locality:|skipped on)/.test(note) && h("p", note),
+    ),
+    h("p", copyable(dig(value.Name, type()))),
     answerRows(value),
     h(
       "p",
@@ -118,20 +132,39 @@ function oneService(visit) {
       h("a", { href: href("dns", "", { name: value.Name, type: type() }) }, "Explain this answer"),
     ),
   ];
+  const present = (all) => {
+    if (all.length === 0) return notFound("services", "instance");
+    const sorted = worstFirst(all);
+    const fault = worst(sorted[0].Checks);
+    return [
+      fault &&
+        h(
+          `p.callout.${statusOf(sorted[0])}`,
+          h("span.why", h("strong", sorted[0].Service.ID), ": ", h("code", explainFault(fault))),
+        ),
+      h("div.panels", drawTimeline(), grid(visit, sorted)),
+      section(`Instances · ${grouped(all.length)}`, someRows(visit, "instances", sorted, row)),
+    ];
+  };
   const past = (all) => [
-    h("p", lastHour(all), " ", h("a", { href: href("history", "", { service: name }) }, "The whole history")),
     rows("changes", all.slice(0, CHANGES_SHOWN).map(changeRow)),
+    h("p", h("a", { href: href("history", "", { service: name }) }, "Full history")),
   ];
   return () => ({
     title: name,
     above: link("services", "", "Services"),
-    below: instances.value && [summary(instances.value), dashboard(visit)],
+    below: instances.value?.length > 0 && [
+      summary(instances.value, explanation.value),
+      " · ",
+      h("a", { href: href("map", "", { select: name }) }, "Show on the map"),
+      dashboard(visit),
+    ],
     body: [
-      shown(instances, (all) => someRows(visit, "instances", worstFirst(all), row)),
+      shown(instances, present),
       section(
         "DNS",
         h("div.filters", choice(visit, "type", "Type", ["SRV", "A", "AAAA", "TXT"])),
-        shown(agent.error ? agent : explanation, dns),
+        shown(explanation, dns),
       ),
       callers.value && section("Callers", callerRows(visit, callers.value)),
       section("Changes", shown(changes, past)),
@@ -140,10 +173,23 @@ function oneService(visit) {
   });
 }
 
-function summary(instances) {
-  if (!instances.length) return "No instance has this name.";
+/** The servers respond alike for what does not exist, and for what the token may not read. */
+function notFound(page, noun) {
+  if (!identity.hasAcls) return emptyState(page, `No ${noun} has this name`, link(page, "", `See all ${page}`));
+  return emptyState(
+    page,
+    `No ${noun} is visible`,
+    "Either there is none, or you lack the permission to read it. ",
+    loginLink(),
+  );
+}
+
+function summary(instances, explanation) {
   const up = countUp(instances);
-  return `${up} of ${several(instances.length, "instance")} ${up === 1 ? "takes" : "take"} traffic`;
+  const text = `${up} of ${several(instances.length, "instance")} up`;
+  const isGuarded =
+    explanation?.Instances?.Included > up && explanation.Notes.some((note) => note.includes("dns-min-healthy"));
+  return isGuarded ? `${text}, but dns-min-healthy keeps ${explanation.Instances.Included} in DNS` : text;
 }
 
 function dashboard({ name, datacenter }) {
@@ -155,28 +201,49 @@ function dashboard({ name, datacenter }) {
   return address && [" · ", h("a", { href: address, rel: "noreferrer" }, "Dashboard")];
 }
 
-/** Charts the last hour's changes in two-minute bars. */
-function lastHour(changes) {
-  const counts = Array(BARS).fill(0);
-  for (const { Time } of changes) {
-    const place = BARS - 1 - Math.max(0, Math.floor((Date.now() - Date.parse(Time)) / BAR_MILLISECONDS));
-    if (place >= 0) counts[place] += 1;
-  }
-  const bars = counts.map((count) => "▁▃▅▇"[Math.ceil((3 * count) / Math.max(1, ...counts))]);
-  return [
-    "Last hour ",
+/** Returns the values by which an instance can be grouped. */
+function labelsOf({ Node, Service }) {
+  const zone = Service.Locality?.Zone || Node.Locality?.Zone || Service.Meta?.zone || Node.Meta?.zone;
+  const labels = { ...Node.Meta, ...Service.Meta, zone, node: Node.Node };
+  return new Map(Object.entries(labels).filter(([, value]) => value));
+}
+
+/** Draws a cell for each instance, in groups. `instances` has the worst first. */
+function grid(visit, instances) {
+  const labels = instances.map(labelsOf);
+  const present = new Set(labels.flatMap((own) => [...own.keys()]));
+  const keys = [...new Set(["zone", "node", ...[...present].sort()])].filter((key) => present.has(key));
+  const groups = new Map();
+  instances.forEach((instance, index) => {
+    const value = labels[index].get(visit.query.group || keys[0]) ?? "not set";
+    if (!groups.has(value)) groups.set(value, []);
+    groups.get(value).push(instance);
+  });
+
+  const cell = (instance) => {
+    const fault = worst(instance.Checks);
+    const title = `${instance.Service.ID} on ${instance.Node.Node}: ${fault ? explainFault(fault) : "passing"}`;
+    return h(`span.cell.${statusOf(instance)}`, { title }, sign(statusOf(instance)));
+  };
+  const group = ([value, members]) =>
     h(
-      "span.bars",
-      {
-        role: "img",
-        "aria-label": several(
-          counts.reduce((a, b) => a + b),
-          "change",
-        ),
-      },
-      bars.join(""),
-    ),
-  ];
+      "li",
+      { key: value },
+      h("p", h("strong", value), h("small.dim", ` ${countUp(members)} of ${members.length} up`)),
+      h(
+        "div.cells",
+        members.slice(0, MAX_CELLS).map(cell),
+        members.length > MAX_CELLS && `+${grouped(members.length - MAX_CELLS)}`,
+      ),
+    );
+  const count = Number(visit.query.groups) || MAX_GROUPS;
+  const chosen = [...groups].slice(0, count).sort(([a], [b]) => (a < b ? -1 : 1));
+  return panel(
+    "Distribution",
+    choice(visit, "group", "Group by", keys),
+    h("ul.groups", chosen.map(group)),
+    groups.size > count && button(`Show more of ${groups.size}`, () => visit.set({ groups: count * 4 })),
+  );
 }
 
 export const nodesPage = (visit) => (visit.name ? oneNode(visit) : allNodes(visit));
@@ -186,7 +253,7 @@ const LEFT = 3;
 
 const selectNodes = remembered((nodes, { find, show }) =>
   nodes
-    .filter((it) => show !== "troubled" || statusOfNode(it) !== "passing")
+    .filter((it) => show !== "unhealthy" || statusOfNode(it) !== "passing")
     .filter((it) => !find || contains(find, it.Name, it.Address, ...pairs(it.Meta)))
     .sort((a, b) => STATUSES.indexOf(statusOfNode(a)) - STATUSES.indexOf(statusOfNode(b))),
 );
@@ -210,7 +277,7 @@ function allNodes(visit) {
   const left = (all) => {
     const gone = all.filter(({ Status, Name, Addr }) => Status === LEFT && contains(visit.query.find, Name, Addr));
     const draw = ({ Name, Addr }) => h("li", { key: Name }, h("span.name", Name), h("span", "left"), h("span", Addr));
-    return longRows("nodes", gone, draw) || h("p", "This agent knows of no such member that has left.");
+    return longRows("nodes", gone, draw) || emptyState("nodes", "No matching member has left");
   };
   return () => ({
     title: "Nodes",
@@ -219,9 +286,16 @@ function allNodes(visit) {
       h(
         "div.filters",
         field(visit, "find", "Name, address or metadata"),
-        choice(visit, "show", "Show", ["all", "troubled", "left"]),
+        choice(visit, "show", "Show", ["all", "unhealthy", "left"]),
       ),
-      showsLeft() ? shown(members, left) : shown(nodes, (all) => longRows("nodes", selectNodes(all, visit.query), row)),
+      showsLeft()
+        ? shown(members, left)
+        : shown(
+            nodes,
+            (all) =>
+              longRows("nodes", selectNodes(all, visit.query), row) ||
+              emptyState("nodes", "No matching nodes", "Change the filters to see more."),
+          ),
     ],
     command: showsLeft() ? herald("members", "-status=left") : herald("catalog nodes", "-detailed"),
   });
@@ -259,13 +333,13 @@ function oneNode(visit) {
         ["Address", copyable(Node.Address)],
         ["Agent", member && `${versionOf(member)}, ${member.Tags.role === "consul" ? "server" : "client"}`],
         ["Metadata", Object.values(Node.Meta ?? {}).some(Boolean) && metadata(Node.Meta)],
-        ["Id", Node.ID],
+        ["ID", Node.ID],
       ]),
       actions(visit, agent.value, { Node, Checks: own }),
-      section("Checks of the node", checkRows(own) || h("p", "None.")),
+      section("Node checks", checkRows(own) || h("p", "None.")),
       section(
         `Instances · ${countUp(instances)} of ${instances.length} up`,
-        someRows(visit, "instances", worstFirst(instances), row),
+        someRows(visit, "instances.on-node", worstFirst(instances), row),
       ),
       section(
         "Sessions",
@@ -279,12 +353,12 @@ function oneNode(visit) {
     title: name,
     above: link("nodes", "", "Nodes"),
     body: [
-      shown(node, (value) => (value ? present(value) : h("p", "No node has this name."))),
+      shown(node, (value) => (value ? present(value) : notFound("nodes", "node"))),
       section(
         "Changes",
         shown(changes, (all) => [
           rows("changes", all.slice(0, CHANGES_SHOWN).map(changeRow)),
-          h("p", h("a", { href: href("history", "", { node: name }) }, "The whole history")),
+          h("p", h("a", { href: href("history", "", { node: name }) }, "Full history")),
         ]),
       ),
     ],
@@ -294,8 +368,8 @@ function oneNode(visit) {
 
 const STATUSES = ["critical", "warning", "planned", "passing"];
 
-const isMaintenance = ({ CheckID }) => /^_(node_maintenance$|service_(maintenance|drain):)/.test(CheckID);
 const reason = (check) => (isMaintenance(check) ? `in maintenance: ${check.Notes}` : check.Output);
+const explainFault = (check) => gist(reason(check)) || `${check.CheckID} has no output`;
 const rank = (check) => STATUSES.indexOf(check?.Status ?? "passing");
 const hostPort = (host, port) => `${host.includes(":") ? `[${host}]` : host}:${port}`;
 
@@ -305,8 +379,16 @@ const worst = (checks) =>
     .filter((check) => check.Status !== "passing")
     .sort((a, b) => rank(a) - rank(b) || a.ServiceID.length - b.ServiceID.length)[0];
 
+function statusOf({ Checks }) {
+  const fault = worst(Checks);
+  return fault && isMaintenance(fault) ? "planned" : (fault?.Status ?? "passing");
+}
+
 /** Sorts instances, each `{Node, Service, Checks}`, worst first. */
-const worstFirst = (instances) => [...instances].sort((a, b) => rank(worst(a.Checks)) - rank(worst(b.Checks)));
+const worstFirst = (instances) =>
+  [...instances].sort(
+    (a, b) => rank(worst(a.Checks)) - rank(worst(b.Checks)) || compareIds(a.Service.ID, b.Service.ID),
+  );
 
 const countUp = (instances) => instances.filter(({ Checks }) => worst(Checks)?.Status !== "critical").length;
 
@@ -336,7 +418,7 @@ const checkRows = (checks) =>
 function instanceRow(visit, agent, instance, { other, report = undefined, time }) {
   const { Node, Service, Checks } = instance;
   const fault = worst(Checks);
-  const status = fault && isMaintenance(fault) ? "planned" : (fault?.Status ?? "passing");
+  const status = statusOf(instance);
   const address = hostPort(Service.Address || Node.Address, Service.Port);
   const key = JSON.stringify([Node.Node, Service.ID]);
   visit.opened ??= new Set();
@@ -345,7 +427,7 @@ function instanceRow(visit, agent, instance, { other, report = undefined, time }
     visit.redraw();
   };
   const why = fault
-    ? h("code", firstLine(reason(fault)) || `${fault.CheckID} has no output`)
+    ? h("code", explainFault(fault))
     : report?.Included === false
       ? report.Reason
       : Service.Tags?.join(", ");
@@ -361,9 +443,12 @@ function instanceRow(visit, agent, instance, { other, report = undefined, time }
   );
   const details = () => [
     facts([
-      ["Runs as", [Service.Service === other.children[0] ? "an instance of " : "an instance on ", other]],
-      ["Ports", Service.Ports?.map((port) => `${port.Name} ${port.Port}${port.Default ? " (default)" : ""}`).join(", ")],
-      ["Comes from", Service.Meta?.["external-source"]],
+      [Service.Service === other.children[0] ? "Service" : "Node", other],
+      [
+        "Ports",
+        Service.Ports?.map((port) => `${port.Name} ${port.Port}${port.Default ? " (default)" : ""}`).join(", "),
+      ],
+      ["Source", Service.Meta?.["external-source"]],
       ["Address", copyable(address)],
       ["DNS", report?.Reason],
       ["Tags", Service.Tags?.join(", ")],
@@ -399,10 +484,10 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
   }
   const isDrained = held?.Name === "Service Drain";
   if (agent?.Config.NodeName !== Node.Node || visit.isForeign) {
-    const there = `-http-addr=${hostPort(Node.Address, 8500)}`;
+    // The commands name no address, because a secure agent takes HTTP only on loopback.
     const maintain = isDrained
-      ? shell("herald", "services", "drain", there, "-undo", operand(name))
-      : shell("herald", "maint", there, held ? "-disable" : "-enable", Service && `-service=${name}`);
+      ? shell("herald", "services", "drain", "-undo", operand(name))
+      : shell("herald", "maint", held ? "-disable" : "-enable", Service && `-service=${name}`);
     const isRemovable = Service && Service.ID !== "consul";
     return [
       h(
@@ -410,21 +495,9 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
         inCatalog,
         isRemovable && writeButton(`Remove ${name} for good`, () => removeGhost(visit, Node.Node, name)),
       ),
-      h(
-        "p",
-        `A drain, and maintenance that the agent of ${Node.Node} keeps itself, need that agent. If it takes HTTP at this address, use `,
-        h(
-          "a",
-          {
-            href: `${location.protocol}//${hostPort(Node.Address, 8500)}/ui/${href("nodes", Node.Node)}`,
-            rel: "noreferrer",
-          },
-          "its console",
-        ),
-        ", or:",
-      ),
+      h("p", `To make a change at the agent itself, run on ${Node.Node}:`),
       h("p", copyable(maintain)),
-      Service && h("p", copyable(shell("herald", "services", "deregister", there, `-id=${name}`))),
+      Service && h("p", copyable(shell("herald", "services", "deregister", `-id=${name}`))),
     ];
   }
   const path = Service ? `agent/service/${isDrained ? "drain" : "maintenance"}/${segment(name)}` : "agent/maintenance";
@@ -433,7 +506,7 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
     const what = Service ? "This instance leaves" : "All instances on this node leave";
     const text = await ask(
       `Take ${name} out of service`,
-      `${what} the answers until you end that. The agent of ${Node.Node} keeps it over a restart.`,
+      `${what} DNS answers until you end the maintenance, even if the agent of ${Node.Node} restarts.`,
       { label: "Reason" },
     );
     if (text === null) return;
@@ -441,7 +514,7 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
     done(`${name} is out of service.`, () => maintain(false));
   };
   const drain = async () => {
-    const text = "This instance leaves the answers until you end that, or until it is registered again.";
+    const text = "This instance leaves DNS answers until you undo the drain, or until it is registered again.";
     if ((await ask(`Drain ${name}`, text)) === null) return;
     const set = (enable) => put(withQuery(`agent/service/drain/${segment(name)}`, { enable: `${enable}` }));
     await set(true);
@@ -451,7 +524,7 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
     if (
       (await ask(
         `Put ${name} back into service`,
-        `The agent of ${Node.Node} ends the maintenance. The checks decide again.`,
+        `The agent of ${Node.Node} ends the maintenance. Health checks determine its status again.`,
       )) === null
     )
       return;
@@ -489,8 +562,10 @@ function catalogMaintenance(visit, { Node: { Node, Address }, Service }, held) {
   const verb = held ? `Put ${name} back into service` : `Take ${name} out of service`;
   return writeButton(verb, async () => {
     const what = Service ? "this instance" : "all instances on this node";
-    const text = `The servers leave ${what} out of the answers until you end that here. An agent that runs Consul ends it within minutes.`;
-    const reason = await (held ? ask(verb, "The checks decide again.") : ask(verb, text, { label: "Reason" }));
+    const text = `The servers leave ${what} out of DNS answers until you end the maintenance here. An agent that runs Consul ends it within minutes.`;
+    const reason = await (held
+      ? ask(verb, "Health checks determine its status again.")
+      : ask(verb, text, { label: "Reason" }));
     if (reason === null) return;
     await (held ? end() : begin(reason));
     done(`${name} is ${held ? "back in" : "out of"} service.`, held ? () => begin(held.Notes) : end);
@@ -499,7 +574,7 @@ function catalogMaintenance(visit, { Node: { Node, Address }, Service }, held) {
 
 /** Removes an instance of another agent, which may be gone. */
 async function removeGhost(visit, node, id) {
-  const text = `The servers remove this instance, and the agent of ${node} does not bring it back. It stays away until it is re-registered.`;
+  const text = `The servers remove this instance, and the agent of ${node} does not bring it back. It stays removed until it is re-registered.`;
   if ((await ask(`Remove ${id} for good`, text)) === null) return;
   await put(visit.here(withQuery(`catalog/remove/${segment(id)}`, { node })));
   done(`${id} is removed.`);
@@ -511,7 +586,7 @@ async function remove(visit, { Node, Service, Checks }) {
   const what = Service
     ? "this instance and its checks"
     : `this node with all ${Node.Services.length} of its instances, without an undo`;
-  const text = `The servers remove ${what}. It stays away unless the program that registered it does so again.`;
+  const text = `The servers remove ${what}. It stays removed unless the program that registered it does so again.`;
   if ((await ask(`Deregister ${name}`, text)) === null) return;
   await put(visit.here("catalog/deregister"), { Node: Node.Node, ServiceID: Service?.ID });
   const own = Checks.filter((check) => check.ServiceID);
