@@ -1,6 +1,7 @@
 //! Implements `Control`: queries and commands about the agent itself.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,10 @@ pub(super) struct AgentControl {
 impl Control for AgentControl {
     fn description(&self) -> &AgentDescription {
         &self.description
+    }
+
+    fn dns_address(&self) -> Option<SocketAddr> {
+        self.dns.as_ref()?.addresses().first().copied()
     }
 
     fn configuration(&self) -> Arc<Value> {

@@ -61,6 +61,14 @@ impl Question {
         self
     }
 
+    /// Encodes a query with a random ID, for a caller that has a socket of its own.
+    ///
+    /// # Errors
+    /// [`DnsQueryError::Encode`].
+    pub fn encode(&self) -> Result<Vec<u8>, DnsQueryError> {
+        self.message().to_vec().map_err(DnsQueryError::Encode)
+    }
+
     /// Builds a query with a random ID and the recursion-desired flag, as a stub resolver would.
     fn message(&self) -> Message {
         let mut message = Message::query();
@@ -208,7 +216,7 @@ pub async fn send_query(
         return Ok(answers.remove(0));
     }
 
-    let query = question.message().to_vec().map_err(DnsQueryError::Encode)?;
+    let query = question.encode()?;
     let started = clock::now();
     let datagram = with_timeout(server, timeout, exchange_udp(server, &query)).await?;
     decode(server, Transport::Udp, &datagram, started.elapsed())

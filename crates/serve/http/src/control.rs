@@ -3,6 +3,7 @@
 //! agent's structure.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -67,6 +68,11 @@ pub trait Control: Send + Sync + 'static {
 
     /// Returns the effective configuration for display, without secrets.
     fn configuration(&self) -> Arc<serde_json::Value>;
+
+    /// Returns the first address on which DNS listens, with the port that is in use.
+    fn dns_address(&self) -> Option<SocketAddr> {
+        None
+    }
 
     /// Rereads the configuration and applies every setting that can change at run time.
     fn reload(&self) -> ReloadFuture;

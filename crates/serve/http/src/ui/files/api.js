@@ -1,6 +1,6 @@
 // Calls the HTTP API of the agent that served this page, and builds the equivalent commands.
 
-/** Settings that the agent embeds in the page: `root`, `datacenter`, `readOnly` and `dashboard`. */
+/** Settings that the agent embeds in the page: `root`, `datacenter`, `readOnly`, `dashboard` and `dns`. */
 export const settings = JSON.parse(document.documentElement.dataset.settings);
 
 const ROOT = new URL(settings.root, location.href);
@@ -66,7 +66,7 @@ export async function send(path, { secret = token.get(), ...options } = {}) {
   if (/(^|\/)\.\.?(\/|$)/.test(resolved)) throw new ApiError(400, "A browser cannot send this name in a path.");
   const headers = secret ? { "X-Consul-Token": secret } : {};
   const response = await fetch(new URL(`v1/${path}`, ROOT), { ...options, headers, cache: "no-store" }).catch(() => {
-    throw new ApiError(0, "The agent does not answer.");
+    throw new ApiError(0, "The agent does not respond.");
   });
   if (response.ok || (response.status === 404 && response.headers.has("X-Consul-Index"))) return response;
   throw new ApiError(response.status, (await response.text()).slice(0, 2000) || `Status ${response.status}`);
@@ -139,15 +139,17 @@ export function herald(command, ...words) {
   return shell("herald", ...command.split(" "), !isUsual && `-http-addr=${ROOT.origin}`, ...words);
 }
 
-/** Builds a `dig` command from the response of `/v1/agent/self`. */
-export function dig({ DebugConfig }, name, type) {
-  const host = new URL((DebugConfig.DNSAddrs?.[0] ?? "tcp://0.0.0.0").replace("tcp", "http")).hostname;
-  const server = ["0.0.0.0", "[::]"].includes(host) ? location.hostname : host;
+/** Builds a `dig` command for this agent. */
+export function dig(name, type) {
+  const { hostname, port } = new URL(`dns://${settings.dns.address ?? "0.0.0.0:8600"}`);
+  const server = ["0.0.0.0", "[::]"].includes(hostname) ? location.hostname : hostname;
   // `-q` prevents the name from being parsed as an option.
   const option = /^[-+@]/.test(name) && "-q";
-  return shell("dig", `@${server.replace(/[[\]]/g, "")}`, "-p", `${DebugConfig.DNSPort}`, option, name, type);
+  return shell("dig", `@${server.replace(/[[\]]/g, "")}`, "-p", port, option, name, type);
 }
 
+export const DOMAIN = settings.dns.domain.replace(/\.$/, "");
+
 /** Returns the DNS name of a service. */
-export const nameOf = (service, { DebugConfig }, visit) =>
-  `${service}.service.${visit?.isForeign ? `${visit.datacenter}.` : ""}${DebugConfig.DNSDomain.replace(/\.$/, "")}`;
+export const nameOf = (service, visit) =>
+  `${service}.service.${visit?.isForeign ? `${visit.datacenter}.` : ""}${DOMAIN}`;

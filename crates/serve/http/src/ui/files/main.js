@@ -6,6 +6,7 @@
 import { get, identify, identity, settings, token } from "./api.js";
 import { listen, showKeys } from "./controls.js";
 import { h, render } from "./dom.js";
+import { icon } from "./icons.js";
 import { Visit } from "./visit.js";
 import { age, button, copyable, facts, href, link, loginLink, route } from "./widgets.js";
 
@@ -13,8 +14,10 @@ import { age, button, copyable, facts, href, link, loginLink, route } from "./wi
 const PAGES = new Map([
   ["", ["Overview", "overview"]],
   ["services", ["Services", "catalog"]],
+  ["map", ["Map", "map"]],
   ["nodes", ["Nodes", "catalog"]],
   ["cluster", ["Cluster", "agent"]],
+  ["doctor", ["Doctor", "agent"]],
   ["dns", ["DNS", "agent"]],
   ["queries", ["Queries", "queries"]],
   ["kv", ["Key/Value", "keys"]],
@@ -23,6 +26,7 @@ const PAGES = new Map([
   ["tokens", ["Access", "access"]],
   ["policies", ["", "access"]],
   ["roles", ["", "access"]],
+  ["dryrun", ["", "access"]],
   ["search", ["", "overview"]],
 ]);
 const isAccess = (page) => PAGES.get(page)?.[1] === "access";
@@ -55,9 +59,10 @@ async function load(page) {
   if (page === "login") return loginPage;
   const failed = (title) => () => () => ({ title });
   if (!PAGES.has(page)) return failed("No such page");
-  if (visit.isForeign && page === "cluster") return failed("Only an agent there has this page");
+  if (visit.isForeign && ["cluster", "doctor"].includes(page))
+    return failed("Open this page at an agent of that datacenter");
   const module = await import(`./pages/${PAGES.get(page)[1]}.js`).catch(() => null);
-  return module?.[`${page || "overview"}Page`] ?? failed("The agent did not send this page");
+  return module?.[`${page || "overview"}Page`] ?? failed("This page could not be loaded");
 }
 
 async function open() {
@@ -93,7 +98,8 @@ function draw() {
   visit.update();
   const { followed } = visit;
   const { title, status = "", above, below, body, command } = describe();
-  const [warning, detail] = trouble(followed);
+  const [warning, detail] = staleness(followed);
+  document.documentElement.style.setProperty("--datacenter-hue", `${hueOf(visit.datacenter)}`);
   document.title = `${title} · ${visit.datacenter} · herald`;
   render(
     document.getElementById("app"),
@@ -113,17 +119,20 @@ function draw() {
     h(
       "footer",
       // The commands work only for the agent's datacenter.
-      command && !visit.isForeign && h("p", { id: "command" }, "The same in a terminal: ", copyable(command)),
+      command && !visit.isForeign && h("p", { id: "command" }, "Equivalent command: ", copyable(command)),
       h(
         "p",
         button("Keyboard shortcuts", showKeys),
         " ",
         loginLink("Token"),
-        settings.readOnly && " · This console only reads.",
+        settings.readOnly && " · This console is read-only.",
       ),
     ),
   );
 }
+
+/** Gives a datacenter the same hue in every console: from cyan to pink, since the others mean health. */
+const hueOf = (name) => 190 + [...name].reduce((hue, letter) => (hue * 31 + letter.codePointAt(0) * 61) % 160, 2);
 
 /** Says that the page may be incomplete. The servers never tell an anonymous caller what they have left out. */
 function limitation() {
@@ -140,12 +149,12 @@ function describe() {
     return view();
   } catch (error) {
     reportError(error);
-    return { title: "This page has failed", body: h("p.problem", `${error}`) };
+    return { title: "This page cannot be shown", body: h("p.problem", `${error}`) };
   }
 }
 
 /** Returns why the page is not live and how old its data is, or `[]`. */
-function trouble(followed) {
+function staleness(followed) {
   const hasValue = followed?.value !== undefined;
   const error = (hasValue && followed.error) || pulse.error;
   if (error) return [error.message.replace(/\.?$/, "."), hasValue && `What you see is ${age(pulse.answeredAt)} old.`];
@@ -168,10 +177,11 @@ function header(warning) {
   return h(
     "header",
     button("Skip to the content", () => document.querySelector("h1").focus(), { class: "skip" }),
-    h("a.brand", { href: href("") }, "herald ", datacenters.length < 2 && h("span.dim", visit.datacenter)),
+    h("a.brand", { href: href("") }, "herald"),
+    datacenters.length < 2 && h("span.datacenter", visit.datacenter),
     datacenters.length > 1 &&
       h(
-        "select",
+        "select.datacenter",
         {
           "aria-label": "Datacenter",
           value: visit.datacenter,
@@ -182,7 +192,9 @@ function header(warning) {
     h(
       "nav",
       { "aria-label": "Pages" },
-      menu().map(([name, title]) => h("a", { href: href(name), "aria-current": name === current && "page" }, title)),
+      menu().map(([name, title]) =>
+        h("a", { href: href(name), "aria-current": name === current && "page" }, icon(name || "overview"), title),
+      ),
     ),
     h("input", {
       id: "search",
@@ -224,7 +236,7 @@ function loginPage(own) {
   const input = { name: "token", type: "password", autocomplete: "off", pattern: " *[!-~][ -~]*", required: true };
   return () => ({
     title: "Log in",
-    below: token.get() ? "This tab has a token." : "This tab has no token.",
+    below: token.get() ? "You are logged in." : "You are not logged in.",
     body: [
       identity.own &&
         facts([
@@ -232,15 +244,16 @@ function loginPage(own) {
           ["Accessor ID", link("tokens", identity.own.AccessorID)],
         ]),
       h(
-        "form",
+        "form.card.login",
         { onsubmit },
         h(
           "p",
-          identity.hasAcls === false ? "This agent asks for no token, but a proxy may. " : "Paste a token's secret. ",
-          "It is kept until you log out or close this tab, and sent as X-Consul-Token.",
+          identity.hasAcls === false ? "This agent requires no token, but a proxy may. " : "Paste a token's secret. ",
+          "The token is stored until you log out or close this tab.",
         ),
         h("div.filters", h("label", "Token", h("input", input)), h("button.primary", "Use this token")),
         error && h("p.problem", { role: "alert" }, `The servers do not accept this token: ${error.message}`),
+        !token.get() && h("p", h("a", { href: href("", "", { anonymous: "true" }) }, "Continue without a token")),
       ),
     ],
   });

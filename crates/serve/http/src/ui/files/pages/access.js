@@ -10,11 +10,13 @@ import {
   clock,
   contains,
   copyable,
+  emptyState,
   facts,
   field,
   href,
   joined,
   link,
+  panel,
   several,
   shown,
   someRows,
@@ -176,7 +178,13 @@ export const rolesPage = pageOf("roles");
 
 const DISABLED = {
   title: "Access control is off",
-  body: h("p", "This agent ignores tokens. To require them, set ", h("code", "acl.enabled = true"), "."),
+  body: emptyState(
+    "tokens",
+    "This agent ignores tokens",
+    "To require them, set ",
+    h("code", "acl.enabled = true"),
+    ".",
+  ),
 };
 
 const titleOf = (object) => object.Name || object.Description || "Token without a description";
@@ -189,6 +197,30 @@ const grantsOf = (object) =>
   ]
     .filter(Boolean)
     .join(", ");
+
+function tabs(current) {
+  const pages = Object.entries({ ...KINDS, dryrun: { title: "Dry run" } });
+  const tab = ([page, { title }]) => h("a", { href: href(page), "aria-current": page === current && "page" }, title);
+  return h("nav.tabs", { "aria-label": "Access control" }, pages.map(tab));
+}
+
+/** Lists the rules that tokens have used without having them. */
+export function dryrunPage(visit) {
+  const findings = visit.every(10, () => identity.hasAcls !== false && "acl/dry-run");
+  const draw = ({ AccessorID, Description, Rules }) =>
+    panel(Description || AccessorID, link("tokens", AccessorID, "Open the token"), h("pre", Rules));
+  const advice = ["They are recorded while ", h("code", "acl.default_policy"), " is allow."];
+  const present = (all) => (all?.length ? all.map(draw) : emptyState("tokens", "No missing permissions", advice));
+  return () =>
+    identity.hasAcls === false
+      ? DISABLED
+      : {
+          title: "Dry run",
+          below: "The rules that each token needs before you deny by default.",
+          body: [tabs("dryrun"), shown(findings, present)],
+          command: herald("acl suggest"),
+        };
+}
 
 function allObjects(visit, page, { title, noun, id }) {
   const list = visit.follow(() => identity.hasAcls !== false && `acl/${page}`);
@@ -204,14 +236,13 @@ function allObjects(visit, page, { title, noun, id }) {
   const draw = (all) => {
     const found = (all ?? []).filter((it) => contains(visit.query.find, it[id], titleOf(it), detailsOf(it)));
     found.sort((a, b) => titleOf(a).localeCompare(titleOf(b)));
-    return found.length ? someRows(visit, "objects", found, row) : h("p", `No ${page}.`);
+    return found.length ? someRows(visit, "objects", found, row) : emptyState("tokens", `No ${page}`);
   };
-  const tab = ([name, kind]) => h("a", { href: href(name), "aria-current": name === page && "page" }, kind.title);
   return () => ({
     title,
     below: list.value && several(list.value.length, noun).replace(`${noun}s`, page),
     body: [
-      h("nav", { "aria-label": "Access control" }, Object.entries(KINDS).map(tab)),
+      tabs(page),
       h(
         "div.filters",
         field(visit, "find", "Search this list"),

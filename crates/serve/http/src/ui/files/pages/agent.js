@@ -1,4 +1,4 @@
-// The cluster and DNS pages, with this agent's metrics. Nothing here needs a leader.
+// The cluster, doctor and DNS pages, with this agent's metrics. Nothing here needs a leader.
 
 import { dig, herald, nameOf, operand, send, withQuery } from "../api.js";
 import { attempt } from "../controls.js";
@@ -12,7 +12,7 @@ import {
   download,
   facts,
   field,
-  firstLine,
+  gist,
   href,
   joined,
   link,
@@ -60,7 +60,7 @@ export function clusterPage(visit) {
     facts([
       ["Agent", [link("nodes", Config.NodeName), Config.Server ? ", a server" : ", a client"]],
       ["Log", raft && `${raft.applied_index} of ${raft.last_log_index} entries applied, term ${raft.term}`],
-      ["Leader heard", raft && raft.state !== "Leader" && raft.last_contact],
+      ["Last contact", raft && raft.state !== "Leader" && raft.last_contact],
       ["Writes", raft && shown(metrics, () => rateOf(metrics, "raft_commands_applied_total"))],
       ["Gossip", serf_lan.encrypted === "true" ? "encrypted" : "not encrypted"],
       ["Other datacenters", datacenters.value && (others(datacenters.value, Config.Datacenter) || "none")],
@@ -78,15 +78,48 @@ export function clusterPage(visit) {
   });
 }
 
+/** The results of a check by `herald doctor`, worst first, and how each is shown. */
+const RESULTS = { failure: "critical", warning: "warning", info: "planned", ok: "passing" };
+
+/** Shows the findings of `herald doctor` at this agent. */
+export function doctorPage(visit) {
+  const findings = visit.once("agent/diagnosis");
+  const row = ({ Check, Status, Text, Fix }) =>
+    h(
+      "li",
+      h("span.name", Check),
+      mark(RESULTS[Status], Status),
+      h("div.text", Text, Fix && h("p.dim", `Fix: ${Fix}`)),
+    );
+  const present = (all) => {
+    const sorted = Object.keys(RESULTS).flatMap((result) => all.filter(({ Status }) => Status === result));
+    return [
+      h(
+        "p.buttons",
+        button("Check again", () => visit.restart()),
+        h("span.dim", `Checked ${age(findings.times[0])} ago`),
+      ),
+      rows("findings", sorted.map(row)),
+    ];
+  };
+  return () => ({
+    title: "Doctor",
+    below:
+      "Common faults and the production checklist, at this agent. The command herald doctor also checks its host's resolver.",
+    body: shown(findings, present),
+    command: herald("doctor"),
+  });
+}
+
 function quorum(overview) {
   if (!overview) return { title: "Cluster" };
   const { Alive, All } = overview.Voters;
   if (All === 0) return { title: overview.Headline, status: "critical" };
   const spare = Alive - (Math.floor(All / 2) + 1);
-  const outlook = spare < 0 ? `${-spare} more must come back` : spare === 0 ? "no other may fail" : `${spare} may fail`;
-  if (All === 1) return { title: "One server: there is no spare", status: overview.Leader ? "" : "critical" };
+  const outlook = spare < 0 ? `${-spare} more needed for a quorum` : `tolerates ${several(spare, "failure")}`;
+  if (All === 1) return { title: "One server: no failure tolerance", status: overview.Leader ? "" : "critical" };
   const status = spare < 0 || !overview.Leader ? "critical" : Alive < All ? "warning" : "passing";
-  return { title: `${Alive} of ${All} servers vote: ${outlook}`, status };
+  return { title: `${Alive} of ${All} voters alive: ${outlook}`, status };
 }
 
 /** Shows autopilot's verdict, the progress of an upgrade, and servers that need attention. */
@@ -97,17 +130,11 @@ function operations({ Health, Upgrade, Servers }) {
     [
       "Autopilot",
       Health &&
-        `${Health.Healthy ? "all servers are healthy" : "a server is unhealthy"}; ${Health.FailureTolerance || "none"} may fail`,
+        `${Health.Healthy ? "all servers are healthy" : "a server is unhealthy"}; failure tolerance ${Health.FailureTolerance}`,
     ],
-    [
-      "Rollback",
-      Upgrade &&
-        (Upgrade.CanGoBack
-          ? ["possible until ", copyable(herald("operator upgrade finalize"))]
-          : `not possible, the data needs herald ${Upgrade.Release} or later`),
-    ],
+    ["Rollback", Upgrade?.CanGoBack && ["possible until ", copyable(herald("operator upgrade finalize"))]],
     ["Disk full", problem(flagged("DiskLow"), "new data is rejected")],
-    ["Outside", problem(flagged("Outside"), "in no Raft configuration")],
+    ["Not in Raft", problem(flagged("Outside"), "in no Raft configuration")],
     ["Removed", problem(Health?.Removed, "dead, and no longer a voter")],
   ]);
 }
@@ -118,7 +145,14 @@ function backups({ Servers }) {
       Name,
       h(
         Overdue || Error ? "span.problem" : "span",
-        joined([LastSuccess ? `saved ${age(LastSuccess)} ago` : "none saved yet", `every ${Interval}`, Error], "; "),
+        joined(
+          [
+            LastSuccess ? `saved ${age(LastSuccess)} ago` : "none saved yet",
+            `every ${Interval.replace(/(?<=[hm])0[ms]/g, "")}`,
+            Error,
+          ],
+          "; ",
+        ),
       ),
     ],
   );
@@ -144,10 +178,10 @@ function serverRow(Name, member, overview, health) {
   // The overview is newer than the list of members.
   const listed = STATES[member?.Status ?? 0];
   const state = !voter ? listed : voter.Alive ? "alive" : listed === "alive" ? "failed" : listed;
-  const role = !overview ? "" : voter?.Leader ? "leader" : voter ? "follower" : "no vote";
+  const role = !overview ? "" : voter?.Leader ? "leader" : voter ? "follower" : "non-voter";
   const advice = overview?.Leader
-    ? ["It still has a vote. To take that away: ", copyable(herald("operator raft remove-peer", `-address=${address}`))]
-    : "It still has a vote. Start it again; if it is lost for good, see `herald operator raft recover -h`.";
+    ? ["It is still a voter. To remove it: ", copyable(herald("operator raft remove-peer", `-address=${address}`))]
+    : "It is still a voter. Restart it; if it is lost for good, see `herald operator raft recover -h`.";
   return h(
     "li",
     { key: Name },
@@ -224,7 +258,7 @@ function queryLines(text) {
 /** Lists the clients that have asked DNS for a name. */
 export function callerRows(visit, { Callers, Agents, Since, Incomplete }) {
   if (!Agents) return h("p.dim", "No agent counts its callers (dns_config.callers.enabled).");
-  const row = ({ Name, Client, Node, Services, Queries, LastSeen }) =>
+  const row = ({ Name, Client, Node, Services, OmittedServices, Queries, LastSeen }) =>
     h(
       "li",
       { key: `${Name} ${Client} ${Node}` },
@@ -233,7 +267,11 @@ export function callerRows(visit, { Callers, Agents, Since, Incomplete }) {
       h("span", Node && link("nodes", Node)),
       h("span", several(Queries, "lookup")),
       h("span.dim", `${age(LastSeen)} ago`),
-      h("span.why", joined(Services.map((it) => link("services", it)))),
+      h(
+        "span.why",
+        joined(Services.map((it) => link("services", it))),
+        OmittedServices > 0 && ` and ${OmittedServices} more`,
+      ),
     );
   return [
     someRows(visit, "callers", Callers, row),
@@ -246,15 +284,14 @@ const TYPES = ["A", "AAAA", "SRV", "TXT", "ANY", "PTR", "NS", "SOA"];
 
 /** Queries this agent's DNS, and explains the answer. */
 export function dnsPage(visit) {
-  const agent = visit.once("agent/self");
   const question = () => ({
-    name: visit.query.name?.trim() || (agent.value && nameOf("consul", agent.value)),
+    name: visit.query.name?.trim() || nameOf("consul"),
     type: visit.query.type || "A",
     client: visit.query.client?.trim(),
   });
   // Any change of health may change the answer.
-  visit.follow("internal/ui/overview");
-  const explanation = visit.along(() => question().name && withQuery("dns/explain", question()));
+  visit.follow("internal/ui/overview/catalog");
+  const explanation = visit.along(() => withQuery("dns/explain", question()));
   const isUnknown = () => explanation.value?.Answers[0].Status === "NXDOMAIN";
   const services = visit.once(() => isUnknown() && "catalog/services");
   const metrics = readMetrics(visit);
@@ -263,8 +300,8 @@ export function dnsPage(visit) {
   const queries = logOf(visit, { path, noun: "queries", format: queryLines });
 
   const explained = (value) => {
-    const meant = agent.value && services.value && nearest(value.Name, Object.keys(services.value));
-    const name = meant && nameOf(meant, agent.value);
+    const meant = services.value && nearest(value.Name, Object.keys(services.value));
+    const name = meant && nameOf(meant);
     const sections = Object.entries(value.Records).filter(([, records]) => records.length);
     return [
       facts([
@@ -272,7 +309,7 @@ export function dnsPage(visit) {
         ["Did you mean", name && h("a", { href: href("dns", "", { name, type: value.Type }) }, name)],
         ["Service", value.Instances && link("services", value.Service)],
         ["TTL", ttlOf(value)],
-        ["Ask it yourself", agent.value && copyable(dig(agent.value, value.Name, value.Type))],
+        ["Command", copyable(dig(value.Name, value.Type))],
         ...value.Notes.map((note) => ["Note", note]),
       ]),
       section("What each client gets", answerRows(value)),
@@ -282,7 +319,7 @@ export function dnsPage(visit) {
           someRows(visit, "reports", value.Instances.List, reportRow),
         ),
       section(
-        "The answer",
+        "Response",
         h(
           "pre",
           [
@@ -302,19 +339,21 @@ export function dnsPage(visit) {
         choice(visit, "type", "Type", TYPES),
         field(visit, "client", "Client", { placeholder: "127.0.0.1", size: 15, spellcheck: "false" }),
       ),
-      h("div", shown(question().name ? explanation : agent, explained)),
+      h("div", shown(explanation, explained)),
       section(
-        "This agent now",
+        "Traffic at this agent",
         shown(metrics, () => traffic(metrics)),
         queries(),
       ),
       missing.value && section("Names that do not exist", callerRows(visit, missing.value)),
     ],
-    command: question().name && herald("explain", operand(question().name), question().type),
+    command: herald("explain", operand(question().name), question().type),
   });
 }
 
-export const ttlOf = ({ TTL }) => TTL && `Clients keep the answer for ${TTL.Seconds} s (${TTL.Source}).`;
+export const ttlOf = ({ TTL }) =>
+  TTL &&
+  `Clients ${TTL.Seconds ? `cache the answer for ${TTL.Seconds} s` : "do not cache the answer"} (${TTL.Source}).`;
 
 /** Lists the answer that each kind of client receives. */
 export const answerRows = ({ Answers }) =>
@@ -346,10 +385,10 @@ const reportRow = ({ Node, ID, Included, Reason, Check }) =>
     "li",
     { key: JSON.stringify([Node, ID]) },
     h("span.name", ID),
-    Included ? mark("passing", "in") : mark("critical", "out"),
+    Included ? mark("passing", "included") : mark(Check ? "critical" : "neutral", "omitted"),
     h("span", link("nodes", Node)),
     since(Check?.Since),
-    h("span.text.dim", Reason, Check?.Output && [": ", h("code", firstLine(Check.Output))]),
+    h("span.text.dim", Reason, Check?.Output && [": ", h("code", gist(Check.Output))]),
   );
 
 function traffic(metrics) {
@@ -357,7 +396,7 @@ function traffic(metrics) {
   const buckets = rates(metrics, "dns_query_seconds_bucket", "le");
   const [bound] = [...buckets].find(([, rate]) => rate > 0 && rate >= 0.99 * buckets.get("+Inf")) ?? [];
   return facts([
-    ["Questions", rateOf(metrics, "dns_queries_total")],
+    ["Queries", rateOf(metrics, "dns_queries_total")],
     ["Answers", codes.map(([code, rate]) => `${code} ${perSecond(rate)}`).join(", ")],
     ["99 % answered within", bound && (bound === "+Inf" ? "more than 0.5 s" : duration(Number(bound)))],
     ["Dropped", rateOf(metrics, "dns_(?:dropped|shed|kernel_drops)_total")],

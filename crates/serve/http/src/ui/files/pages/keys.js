@@ -24,6 +24,7 @@ import {
   copy,
   copyable,
   download,
+  emptyState,
   facts,
   field,
   href,
@@ -68,7 +69,9 @@ export function kvPage(visit) {
         h("a", { href: href("kv", name), "aria-current": name === key && "true" }, name.slice(folder.length)),
       ),
     );
-  const list = (all) => longRows("names", select(all, folder, visit.query.find ?? ""), row) || h("p", "No keys.");
+  const list = (all) =>
+    longRows("names", select(all, folder, visit.query.find ?? ""), row) ||
+    emptyState("kv", "No keys", "Create one, or upload an export.");
   // The draft of a new key belongs to the folder's page, and has a name.
   const create = () => {
     if (!drafts.has(href("kv", folder))) drafts.set(href("kv", folder), { name: folder, text: "", isChanged: false });
@@ -215,7 +218,7 @@ function editor(visit, path, entry = undefined) {
         h("input", { value: draft.name, autocomplete: "off", oninput: rename }),
       ),
     h("label", "Your value", h("textarea", { rows: 14, spellcheck: "false", value: draft.text, oninput })),
-    h("p.dim", "The servers keep it. Programs that watch this key see it at once."),
+    h("p.dim", "Programs that watch this key see it at once."),
     h(
       "p.buttons",
       // The button stays after a conflict, or a click that was meant for it would discard the draft.
@@ -278,7 +281,7 @@ async function transactAll(visit, entries, operationsOf) {
 /** Makes a folder's buttons. `folder` ends with a slash, or is empty for the root. */
 function folderButtons(visit, folder) {
   const read = async (how, prefix = folder) => (await get(visit.here(`kv/${segment(prefix)}?${how}`))).value ?? [];
-  const everywhere = "The servers keep that; programs that watch these keys see it at once.";
+  const everywhere = "Programs that watch these keys see it at once.";
 
   const exportKeys = async () => {
     const entries = (await read("recurse&stale")).map(({ Key, Flags, Value }) => ({
@@ -289,13 +292,13 @@ function folderButtons(visit, folder) {
     download(`${folder.slice(0, -1) || "keys"}.json`, stringify(entries, "\t"));
   };
   const upload = async () => {
-    const text = "The file is one of Download or `herald kv export`. Its keys get the names that they have in it.";
+    const text = "The file must come from Download or `herald kv export`. Its keys keep their full names.";
     const file = await ask("Choose a file", text, { label: "File", type: "file", required: true });
     if (file === null) return;
     const listed = parse(await file.text());
     const isKey = (it) => typeof it?.key === "string" && typeof it.value === "string";
     if (!Array.isArray(listed) || !listed.length || !listed.every(isKey))
-      throw new Error("This file is no list of keys.");
+      throw new Error("This file is not a list of keys.");
     const verb = `Write ${several(listed.length, "key")}`;
     if (
       (await ask(
@@ -310,7 +313,7 @@ function folderButtons(visit, folder) {
   };
   const transfer = (verb) => async () => {
     const keys = several((await read("keys")).length, "key");
-    const text = `No key is replaced, and locks are not taken along. ${everywhere}`;
+    const text = `No key is replaced, and locks are not copied. ${everywhere}`;
     const answer = await ask(`${verb} ${keys}`, text, { label: "To the folder", value: folder, required: true });
     if (answer === null) return;
     const target = answer.replace(/\/*$/, "/").replace(/^\/+/, "");
@@ -332,7 +335,9 @@ function folderButtons(visit, folder) {
     const keys = several((await read("keys")).length, "key");
     const pattern = folder.slice(0, -1).replace(/[\\^$.*+?()[\]{}|/]/g, "\\$&") + "\\/?";
     const input = { label: `Type ${folder} to confirm`, pattern, required: true };
-    if ((await ask(`Delete ${keys}`, `All keys in ${folder} go, without an undo. ${everywhere}`, input)) === null)
+    if (
+      (await ask(`Delete ${keys}`, `All keys in ${folder} are deleted, without an undo. ${everywhere}`, input)) === null
+    )
       return;
     await transact(visit, [{ Verb: "delete-tree", Key: folder }]);
     done(`Deleted ${folder}.`);
@@ -387,7 +392,7 @@ export function sessionsPage(visit) {
     return h(
       "li",
       { key: ID },
-      h("span.name", Name || "Without a name"),
+      h("span.name", Name || "Unnamed"),
       facts([
         ["Node", link("nodes", Node)],
         ["Id", copyable(ID)],
@@ -402,12 +407,12 @@ export function sessionsPage(visit) {
     const found = all.filter(({ ID, Name, Node }) => contains(visit.query.find, ID, Name, Node));
     return found.length
       ? someRows(visit, "sessions", found, row)
-      : h("p", "No sessions. Programs make them to hold locks on keys.");
+      : emptyState("sessions", "No sessions", "Programs create them to hold locks on keys.");
   };
   return () => ({
     title: "Sessions",
     below: sessions.value && several(sessions.value.length, "session"),
-    body: [h("div.filters", field(visit, "find", "Name, node or id")), shown(sessions, list)],
+    body: [h("div.filters", field(visit, "find", "Name, node or ID")), shown(sessions, list)],
     command: curl("session/list?pretty"),
   });
 }

@@ -1,6 +1,7 @@
 // The overview, history and search pages.
 
-import { curl, herald, textOf, withQuery } from "../api.js";
+import { curl, herald, textOf, token, withQuery } from "../api.js";
+import { barChart } from "../charts.js";
 import { h } from "../dom.js";
 import {
   button,
@@ -8,13 +9,16 @@ import {
   choice,
   contains,
   copyable,
+  emptyState,
   field,
-  firstLine,
+  gist,
   grouped,
+  href,
   joined,
   link,
   longRows,
   mark,
+  meter,
   nodeRow,
   pairs,
   rows,
@@ -27,15 +31,32 @@ import {
 
 /** Shows what is unhealthy, why, and since when. */
 export function overviewPage(visit) {
+  let isOperator = true;
+  const path = () => {
+    if (isOperator && overview.error?.status === 403) {
+      isOperator = false;
+      if (!token.get() && !visit.query.anonymous) location.replace(href("login", "", { next: href("") }));
+    }
+    return isOperator ? "internal/ui/overview" : "internal/ui/overview/catalog";
+  };
   // Without a leader the index never changes, so poll for server changes.
-  const overview = visit.follow("internal/ui/overview", () => (overview.hasLeader ? 55 : 3));
-  const activity = visit.every(60, () => !visit.isForeign && "agent/activity");
+  const overview = visit.follow(path, () => (overview.hasLeader ? 55 : 3));
+  const activity = visit.every(60, () => isOperator && !visit.isForeign && "agent/activity");
   return () => ({
     title: overview.value?.Headline ?? "Overview",
     status: overview.value && (isPlanned(overview.value) ? "planned" : overview.value.Status),
-    below: overview.value && summary(overview.value),
-    body: [shown(overview, body), activity.value?.length > 0 && lastHour(activity.value)],
-    command: herald("status"),
+    body: shown(overview, (value) => [
+      tiles(value, isOperator),
+      failures(value),
+      activity.value?.length > 0 && charts(visit, activity.value),
+      value.Recent.length > 0 &&
+        section(
+          "Recent changes",
+          rows("changes", value.Recent.map(changeRow)),
+          h("p", link("history", "", "Full history")),
+        ),
+    ]),
+    command: herald(isOperator ? "status" : "catalog services"),
   });
 }
 
@@ -47,64 +68,95 @@ const isPlanned = ({ Voters, Leader, Problems, Causes, CauseCount }) =>
   CauseCount > 0 &&
   Causes.filter((it) => it.Maintenance).length === CauseCount;
 
-const MINUTES = 60;
+const MAX_DOWN_ROWS = 10;
 
-/** Charts the agent's DNS queries and the catalog's changes, with one bar for each minute. */
-function lastHour(minutes) {
-  const chart = (name, noun) => {
-    const counts = [...Array(MINUTES - minutes.length).fill(0), ...minutes.map((it) => it[name] ?? 0)];
-    const [total, peak] = [counts.reduce((a, b) => a + b), Math.max(...counts)];
-    const text = `${noun}: ${grouped(total)}, at most ${grouped(peak)} a minute`;
-    const bar = (count) => h("span", { style: { height: `${Math.ceil((100 * count) / (peak || 1))}%` } });
-    return h("figure", h("div.chart", { "aria-hidden": "true" }, counts.map(bar)), h("figcaption", text));
-  };
+/** Charts the agent's DNS queries and the catalog's changes. */
+function charts(visit, minutes) {
+  const chart = (name, title, tone) =>
+    barChart(visit, { title, tone, counts: minutes.map((minute) => minute[name] ?? 0) });
   // A client agent has no history.
-  const hasChanges = minutes.some((it) => "Changes" in it);
+  const hasChanges = minutes.some((minute) => "Changes" in minute);
   return section(
-    "Last hour",
-    h("div.charts", chart("Queries", "DNS queries to this agent"), hasChanges && chart("Changes", "Changes")),
+    "Activity per minute",
+    h(
+      "div.charts",
+      chart("Queries", "Lookups at this agent", "accent"),
+      chart("Errors", "Lookup errors", "critical"),
+      hasChanges && chart("Changes", "Catalog changes", "planned"),
+    ),
   );
 }
 
-const summary = ({ Voters, Leader, Services, Instances, Nodes }) =>
-  joined(
-    [
-      link("cluster", "", `${Voters.Alive} of ${several(Voters.All, "server")}`),
-      Leader && `leader ${Leader}`,
-      link("services", "", several(Services.All, "service")),
-      // Without a leader, instance failures are not recorded.
-      Leader
-        ? `${grouped(Instances.Up)} of ${several(Instances.All, "instance")} up`
-        : several(Instances.All, "instance"),
-      link("nodes", "", several(Nodes.All, "node")),
-    ],
-    " · ",
+function tiles({ Voters, Leader, Services, Instances, Nodes }, isOperator) {
+  const tile = (page, title, word, counts, all) =>
+    h(
+      "a.card.tile",
+      { href: href(page) },
+      h("span", title),
+      h("span", h("strong", grouped(counts.passing)), ` of ${grouped(all)} ${word}`),
+      meter(counts),
+    );
+  const { Down, Degraded } = Services;
+  const planned = Instances.Maintenance;
+  // Without a leader, failures are not recorded.
+  const caveat = isOperator && !Leader ? " · last known" : "";
+  return h(
+    "div.tiles",
+    tile(
+      "services",
+      `Services${caveat}`,
+      "healthy",
+      { passing: Services.All - Down - Degraded, warning: Degraded, critical: Down },
+      Services.All,
+    ),
+    tile(
+      "services",
+      `Instances${caveat}`,
+      "up",
+      { passing: Instances.Up, planned, critical: Instances.All - Instances.Up - planned },
+      Instances.All,
+    ),
+    tile("nodes", "Nodes", "up", { passing: Nodes.All - Nodes.Down, critical: Nodes.Down }, Nodes.All),
+    isOperator &&
+      tile(
+        "cluster",
+        `Servers · ${Leader ? `leader ${Leader}` : "no leader"}`,
+        "alive",
+        { passing: Voters.Alive, critical: Voters.All - Voters.Alive },
+        Voters.All,
+      ),
   );
+}
 
-function body({ Problems, Services, Empty, CauseCount, Causes, Troubled, FailingOver, Recent }) {
+function failures({ Headline, Problems, Services, Empty, CauseCount, Causes, Troubled, FailingOver }) {
   const more = (listed, all, text) => all > listed && h("p", link("services", "", `${all - listed} more ${text}`));
-  const down = Troubled.filter(({ Status }) => Status === "critical");
+  const down = Troubled.filter(({ Status }) => Status === "critical").slice(0, MAX_DOWN_ROWS);
+  const rootCause = Causes.find(({ Node, Text }) => Node && Headline.startsWith(Text));
   // The row of a service that is down has its reason, so a cause is listed only if it adds something.
   const rowOf = ({ Text }, { Name }) => Troubled.find((it) => it.Name === Name && isMaskedAs(it.Output, Text));
-  const others = Causes.map((cause) => {
-    const rest = cause.Services.filter((it) => rowOf(cause, it)?.Status !== "critical");
-    const Instances = cause.Services.reduce(
-      (left, it) => (rest.includes(it) ? left : left - it.Instances),
-      cause.Instances,
-    );
-    // The row of a service keeps the address of a single instance.
-    const exact = Instances === 1 && rest.length === 1 && rowOf(cause, rest[0])?.Output;
-    return { ...cause, Services: rest, Instances, Text: exact || cause.Text };
-  }).filter((it) => it.Instances > 0 || it.Node);
+  const others = Causes.filter((cause) => cause !== rootCause)
+    .map((cause) => {
+      const rest = cause.Services.filter((it) => rowOf(cause, it)?.Status !== "critical");
+      const Instances = cause.Services.reduce(
+        (left, it) => (rest.includes(it) ? left : left - it.Instances),
+        cause.Instances,
+      );
+      // The row of a service keeps the address of a single instance.
+      const exact = Instances === 1 && rest.length === 1 && rowOf(cause, rest[0])?.Output;
+      return { ...cause, Services: rest, Instances, Text: exact || cause.Text };
+    })
+    .filter((it) => it.Instances > 0 || it.Node);
   const hello = curl("agent/service/register", "-X", "PUT", "-d", '{"Name": "hello", "Port": 8080}');
   return [
+    rootCause && section("Cause", rows("causes", [causeRow(rootCause)])),
     Problems && problemsSection(Problems),
-    Empty && section("Register a service", h("p", "This page changes the moment you run:"), h("p", copyable(hello))),
+    Empty && emptyState("services", "Register your first service", copyable(hello)),
     Services.Down > 0 &&
       section(
         `Down · ${Services.Down}`,
         rows("services", down.map(serviceRow)),
         more(down.length, Services.Down, "services"),
+        h("p", h("a", { href: href("map", "", { select: down[0].Name }) }, `See what depends on ${down[0].Name}`)),
       ),
     FailingOver &&
       section(
@@ -122,8 +174,6 @@ function body({ Problems, Services, Empty, CauseCount, Causes, Troubled, Failing
         rows("causes", others.map(causeRow)),
         more(Causes.length, CauseCount, "causes"),
       ),
-    Recent.length > 0 &&
-      section("Just now", rows("changes", Recent.map(changeRow)), h("p", link("history", "", "The whole history"))),
   ];
 }
 
@@ -132,7 +182,7 @@ function problemsSection({ Listed, Omitted, Incomplete }) {
   const row = ({ Node, Text, Fix }) =>
     h("li", { key: Node + Text }, h("span", link("nodes", Node), `: ${Text}`), h("span.dim.whole", `Fix: ${Fix}`));
   return section(
-    `Problems of agents · ${Listed.length + Omitted}`,
+    `Agent problems · ${Listed.length + Omitted}`,
     rows("names", Listed.map(row)),
     Omitted > 0 && h("p", `and ${grouped(Omitted)} more of these kinds`),
     Incomplete && h("p", "Problems may be missing, because a server does not respond."),
@@ -150,15 +200,15 @@ function causeRow({ Node, Text, Status, Maintenance, Instances, Since, Services,
   return h(
     "li",
     { key: Status + Text },
+    h("span.name", joined(named), More > 0 && ` and ${More} more`),
     Maintenance ? mark("planned", "maintenance") : mark(Status),
     h("span", several(Instances, "instance")),
-    h("span.why", h("code", Node ? link("nodes", Node, Text) : Text)),
     since(Since),
-    h("span.why", joined(named), More > 0 && ` and ${More} more`),
+    h("span.why", h("code", Node ? link("nodes", Node, Text) : Text)),
   );
 }
 
-const KINDS = ["all", "status", "registration", "deregistration", "membership", "leadership"];
+const KINDS = ["all", "status", "registration", "deregistration", "membership", "leadership", "restore"];
 /** Maximum changes that the servers retain. */
 const LIMIT_MAX = 10000;
 /** Milliseconds before and after the requested time. */
@@ -191,7 +241,11 @@ export function historyPage(visit) {
       button("Show older changes", () => visit.set({ limit: Math.min(10 * limit, LIMIT_MAX) }));
     return [
       longRows("changes", all, changeRow) ||
-        h("p", "No matching changes. During an upgrade, the history starts once the last server is upgraded."),
+        emptyState(
+          "history",
+          "No matching changes",
+          "During an upgrade, the history starts once the last server is upgraded.",
+        ),
       h("p", more),
     ];
   };
@@ -281,7 +335,7 @@ export function searchPage(visit, menu) {
       mark(Status),
       h("span", Node),
       h("span"),
-      h("span.why", h("code", firstLine(Output))),
+      h("span.why", h("code", gist(Output))),
     );
   return () => {
     const pages = { path: "menu", value: menu() };
@@ -315,12 +369,10 @@ export function searchPage(visit, menu) {
       opensFirst = false;
       queueMicrotask(() => /** @type {HTMLElement} */ (document.querySelector(".rows a"))?.click());
     }
-    const hint = wanted()
-      ? "Nothing has this text."
-      : "Type a service, tag, metadata, node, address, output of a check, key or page.";
+    const hint = "Search for a service, tag, metadata, node, address, check output, key or page.";
     return {
       title: "Search",
-      body: body && body.some(Boolean) ? body : h("p", hint),
+      body: body && body.some(Boolean) ? body : emptyState("search", wanted() ? "No results" : "Type to search", hint),
     };
   };
 }

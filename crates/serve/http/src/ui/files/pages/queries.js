@@ -1,10 +1,23 @@
 // The pages for prepared queries.
 
-import { curl, dig, segment, send } from "../api.js";
+import { DOMAIN, curl, dig, segment, send } from "../api.js";
 import { ask, done, writeButton } from "../controls.js";
 import { h } from "../dom.js";
 import { SAMPLE_SECONDS } from "../visit.js";
-import { contains, copyable, facts, field, href, joined, link, rows, section, shown, someRows } from "../widgets.js";
+import {
+  contains,
+  copyable,
+  emptyState,
+  facts,
+  field,
+  href,
+  joined,
+  link,
+  rows,
+  section,
+  shown,
+  someRows,
+} from "../widgets.js";
 
 export const queriesPage = (visit) => (visit.name ? oneQuery(visit) : allQueries(visit));
 
@@ -41,10 +54,11 @@ function allQueries(visit) {
     found.sort((a, b) => titleOf(a).localeCompare(titleOf(b)));
     return found.length
       ? someRows(visit, "queries", found, row)
-      : [h("p", "No prepared queries. This creates one:"), h("p", copyable(example))];
+      : emptyState("queries", "No prepared queries", "This creates one: ", copyable(example));
   };
   return () => ({
     title: "Prepared queries",
+    below: "Stored lookups with filters and failover, each under a DNS name of its own.",
     body: [h("div.filters", field(visit, "find", "Name, service or ID")), shown(list, draw)],
     command: curl("query?pretty"),
   });
@@ -54,7 +68,6 @@ function allQueries(visit) {
 function oneQuery(visit) {
   const path = `query/${segment(visit.name)}`;
   const list = visit.follow("query");
-  const agent = visit.once("agent/self");
   const query = () => list.value?.find(({ ID }) => ID === visit.name);
   // A template runs only under a name that it matches.
   const result = visit.every(SAMPLE_SECONDS, () => query() && !query().Template?.Type && `${path}/execute`);
@@ -79,7 +92,6 @@ function oneQuery(visit) {
     rows("names", (Nodes ?? []).slice(0, 100).map(instanceRow)) || h("p", "No instance."),
   ];
   const present = (it) => {
-    const domain = agent.value?.DebugConfig.DNSDomain.replace(/\.$/, "");
     return [
       facts([
         ["ID", copyable(it.ID)],
@@ -90,15 +102,10 @@ function oneQuery(visit) {
         ["Fails over to", failoverOf(it)],
         ["Template", it.Template?.Type && `for names that start with "${it.Name}" ${it.Template.Regexp ?? ""}`],
         ["TTL", it.DNS?.TTL],
-        [
-          "Ask it yourself",
-          domain &&
-            result.path &&
-            copyable(dig(agent.value, `${it.Name || it.ID}.query.${visit.datacenter}.${domain}`, "SRV")),
-        ],
+        ["Command", result.path && copyable(dig(`${it.Name || it.ID}.query.${visit.datacenter}.${DOMAIN}`, "SRV"))],
       ]),
       h("p.buttons", writeButton("Delete", remove)),
-      result.path && section("The answer now", shown(result, answer)),
+      result.path && section("Current result", shown(result, answer)),
       h("details", h("summary", "As JSON"), h("pre", JSON.stringify({ ...it, Token: undefined }, null, 2))),
     ];
   };
