@@ -1,6 +1,9 @@
 //! `herald demo`: registers services over HTTP and looks them up over DNS, step by step. It
 //! verifies each answer and fails if one is wrong.
 
+mod cluster;
+mod shop;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -38,13 +41,21 @@ struct Instance {
 /// DNS. It then fails the check of one instance and queries again.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
+    /// Instead, run three servers and a client agent with a dozen services that call each other, some
+    /// of them failing, and print the address of the console. It runs until you press ^C.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    cluster: bool,
     /// Keep the agent running afterwards, and print more commands to try.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     stay: bool,
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
-    tokio::runtime::Runtime::new()?.block_on(demonstrate(options))
+    let runtime = tokio::runtime::Runtime::new()?;
+    if options.cluster {
+        return runtime.block_on(Box::pin(cluster::run()));
+    }
+    runtime.block_on(demonstrate(options))
 }
 
 async fn demonstrate(options: &Options) -> Result<()> {
