@@ -7,8 +7,7 @@ use regex::Regex;
 use super::print;
 use super::tree::tree;
 
-/// Prints a completion script for bash, zsh or fish. For example:
-/// `source <(herald completion bash)`.
+/// Prints a completion script for bash, zsh or fish.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// Shell to generate the script for: bash, zsh or fish.

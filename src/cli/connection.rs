@@ -21,6 +21,11 @@ const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
 /// The HTTP port to assume when only an agent's RPC address is given.
 const DEFAULT_HTTP_PORT: u16 = 8500;
 
+// Each shared flag names its section of the help, because clap's `next_help_heading` would also
+// apply to the flags that a command declares after them.
+const CONNECTION_HEADING: &str = "Connection options";
+const READ_HEADING: &str = "Read options";
+
 /// The first client that the command has built. If the command fails for lack of a leader,
 /// `status::explain_missing_leader` uses this client to ask the same agent why.
 pub(super) static FIRST_CLIENT: OnceLock<HttpClient> = OnceLock::new();
@@ -31,33 +36,38 @@ pub(super) struct ConnectionFlags {
     /// CA file for verifying the agent's certificate. Also `HERALD_CACERT` or `CONSUL_CACERT`.
     /// Default: the system's CAs, and that of this machine's closed cluster.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     ca_file: Option<PathBuf>,
     /// Directory of CA files. Also `HERALD_CAPATH` or `CONSUL_CAPATH`.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::DirPath)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     ca_path: Option<PathBuf>,
     /// Client certificate file. Also `HERALD_CLIENT_CERT` or `CONSUL_CLIENT_CERT`.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     client_cert: Option<PathBuf>,
     /// Key file for the client certificate. Also `HERALD_CLIENT_KEY` or `CONSUL_CLIENT_KEY`.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     client_key: Option<PathBuf>,
     /// Address of the agent's HTTP interface: host:port, http://host:port, https://host:port or
     /// `unix:///path`. Also `HERALD_HTTP_ADDR` or `CONSUL_HTTP_ADDR`. Default 127.0.0.1:8500.
-    #[arg(long, value_name = "address")]
+    #[arg(long, value_name = "address", help_heading = CONNECTION_HEADING)]
     http_addr: Option<String>,
     /// Address of the agent in the form that old Consul versions used, such as host:8400. The port
     /// is ignored: the command uses HTTP on port 8500 of that host.
-    #[arg(long, value_name = "address")]
+    #[arg(long, value_name = "address", hide = true, help_heading = CONNECTION_HEADING)]
     rpc_addr: Option<String>,
     /// Server name to verify the agent's certificate against. Also `HERALD_TLS_SERVER_NAME` or
     /// `CONSUL_TLS_SERVER_NAME`. Default: the host of the address.
-    #[arg(long, value_name = "name")]
+    #[arg(long, value_name = "name", help_heading = CONNECTION_HEADING)]
     tls_server_name: Option<String>,
     /// Token sent with each request. Also `HERALD_HTTP_TOKEN` or `CONSUL_HTTP_TOKEN`.
-    #[arg(long, value_name = "token")]
+    #[arg(long, value_name = "token", help_heading = CONNECTION_HEADING)]
     token: Option<String>,
     /// File that contains the token. Also `HERALD_HTTP_TOKEN_FILE` or `CONSUL_HTTP_TOKEN_FILE`.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     token_file: Option<String>,
 }
 
@@ -65,10 +75,10 @@ pub(super) struct ConnectionFlags {
 #[derive(Debug, clap::Args)]
 pub(super) struct ReadFlags {
     /// Datacenter to query. Default: the agent's own.
-    #[arg(long, value_name = "name")]
+    #[arg(long, value_name = "name", help_heading = READ_HEADING)]
     pub(super) datacenter: Option<String>,
     /// Let any server respond, not only the leader.
-    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    #[arg(long, num_args = 0..=1, default_value_t = false, help_heading = READ_HEADING)]
     pub(super) stale: bool,
 }
 

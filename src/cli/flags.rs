@@ -2,7 +2,6 @@
 //! booleans only as `-flag` or `-flag=true`. Unlike in Go, flags may also follow positional
 //! arguments, up to `--` or the name of a program that the command runs.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -14,6 +13,7 @@ use itertools::Itertools;
 use herald_document::closest_match;
 use herald_types::duration::{self, SignedDuration};
 
+use super::examples;
 use super::exit::Exit;
 
 /// Maximum line length of help text.
@@ -230,19 +230,32 @@ fn expected(error: &clap::Error) -> Option<String> {
 fn usage(name: &str, command: &Command) -> String {
     let positionals = command.get_positionals().map(positional_usage).join("");
     let about = wrap(command.get_long_about().or(command.get_about()), "  ");
-    let mut text = format!("Usage: herald {name} [options]{positionals}\n\n{about}\n");
+    let mut paragraphs = vec![format!("Usage: herald {name} [options]{positionals}"), about];
 
     let is_shown = |argument: &&Arg| argument.get_long().is_some() && !argument.is_hide_set();
     let mut flags: Vec<&Arg> = command.get_arguments().filter(is_shown).collect();
-    flags.sort_by_key(|argument| argument.get_long());
-    for flag in flags {
-        let flag_name = flag.get_long().unwrap_or_default();
-        let value = value_usage(flag);
-        let help = wrap(flag.get_help(), "     ");
-        write!(text, "\n  -{flag_name}{value}\n{help}\n")
-            .expect("writing to a string does not fail");
+    // Only shared flags have a heading, so the command's own flags sort first.
+    flags.sort_by_key(|flag| (flag.get_help_heading(), flag.get_long()));
+    for section in flags.chunk_by(|left, right| left.get_help_heading() == right.get_help_heading())
+    {
+        paragraphs.push(format!("{}:", section[0].get_help_heading().unwrap_or("Options")));
+        paragraphs.extend(section.iter().copied().map(flag_usage));
     }
-    text
+
+    paragraphs.push("Examples:".to_owned());
+    paragraphs.push(indent(&examples::for_command(&format!("herald {name}"))));
+    paragraphs.join("\n\n") + "\n"
+}
+
+/// Formats a flag for the help, with its description below it.
+fn flag_usage(flag: &Arg) -> String {
+    let name = flag.get_long().unwrap_or_default();
+    format!("  -{name}{}\n{}", value_usage(flag), wrap(flag.get_help(), "     "))
+}
+
+/// Indents text without wrapping it, so that its commands can be copied.
+fn indent(text: &str) -> String {
+    text.lines().map(|line| format!("  {line}").trim_end().to_owned()).join("\n")
 }
 
 /// Formats a positional argument for the usage line, after a space: `[NAME]` or `[NAME...]`.

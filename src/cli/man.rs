@@ -7,7 +7,7 @@ use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, italic, roman};
 
 use super::tree::tree;
-use super::{VERSION, print};
+use super::{VERSION, examples, print};
 
 /// The roff definition of the apostrophe. `clap_mangen` writes it before each section, but once per
 /// page is enough.
@@ -62,6 +62,8 @@ fn render(command: &clap::Command, page: &Man) -> Result<String> {
     page.render_options_section(&mut text)?;
     if command.has_subcommands() {
         page.render_subcommands_section(&mut text)?;
+    } else {
+        examples_section(command).to_writer(&mut text)?;
     }
 
     let sections = String::from_utf8(text)?.replace(APOSTROPHE, "");
@@ -82,5 +84,17 @@ fn synopsis(command: &clap::Command) -> Roff {
     }
     let mut roff = Roff::new();
     roff.control("SH", ["SYNOPSIS"]).text(line);
+    roff
+}
+
+fn examples_section(command: &clap::Command) -> Roff {
+    let name = command.get_bin_name().unwrap_or(command.get_name());
+    let mut roff = Roff::new();
+    // Between `nf` and `fi`, roff keeps the lines as they are.
+    roff.control("SH", ["EXAMPLES"]).control("nf", []);
+    for line in examples::for_command(name).lines() {
+        roff.text([roman(line)]);
+    }
+    roff.control("fi", []);
     roff
 }

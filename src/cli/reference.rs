@@ -10,14 +10,14 @@ use super::connection::{ConnectionFlags, ReadFlags};
 use super::environment::ADDRESS_FILE;
 use super::flags::is_boolean;
 use super::top_level::COMMANDS;
-use super::{Command, Definition};
+use super::{Command, Definition, examples};
 
 /// A flag or argument as typed, and its help text.
 type Row = [String; 2];
 
 /// A command without subcommands.
-struct Leaf {
-    name: String,
+pub(super) struct Leaf {
+    pub(super) name: String,
     about: &'static str,
     definition: clap::Command,
 }
@@ -72,7 +72,7 @@ fn cli_reference_is_current() {
 }
 
 /// Lists the commands that have no subcommands, at any depth. Each name is prefixed with `parent`.
-fn leaves(parent: &str, commands: &[Command]) -> Vec<Leaf> {
+pub(super) fn leaves(parent: &str, commands: &[Command]) -> Vec<Leaf> {
     let mut found = Vec::new();
     for command in commands {
         let name = format!("{parent} {}", command.name);
@@ -111,15 +111,22 @@ fn section(leaf: &Leaf, groups: &[FlagGroup]) -> String {
     if !links.is_empty() {
         paragraphs.push(format!("It accepts {}.\n", links.join(" and ")));
     }
+    paragraphs.push(examples_block(&leaf.name));
     paragraphs.join("\n")
+}
+
+/// Renders a command's examples, after the comment that names their test.
+fn examples_block(name: &str) -> String {
+    let test = if name == "herald sync kubernetes" { "kubernetes" } else { "examples" };
+    let lines = examples::for_command(name);
+    format!("<!-- run by tests/e2e/test_{test}.py -->\n```sh\n{lines}\n```\n")
 }
 
 fn rows(command: &clap::Command) -> Vec<Row> {
     command
         .get_arguments()
-        .filter(|argument| !argument.is_hide_set())
-        .sorted_by_key(|argument| argument.get_long())
-        .map(|argument| [usage(argument), sentence(&help(argument))])
+        .sorted_by_key(|argument| (argument.is_hide_set(), argument.get_long()))
+        .map(|argument| [usage(argument), meaning(argument)])
         .collect()
 }
 
@@ -134,6 +141,11 @@ fn usage(argument: &Arg) -> String {
         Some(flag) => format!("`-{flag} <{value}>`"),
         None => format!("`<{value}>`"),
     }
+}
+
+fn meaning(argument: &Arg) -> String {
+    let text = sentence(&help(argument));
+    if argument.is_hide_set() { format!("*For compatibility.* {text}") } else { text }
 }
 
 fn help(argument: &Arg) -> String {

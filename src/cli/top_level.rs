@@ -4,14 +4,14 @@ use herald_client::refusal::Refusal;
 
 use super::exit::{EXIT_UNKNOWN_COMMAND, Exit};
 use super::{
-    Command, acl, agent, catalog, closed_cluster, commands, completion, connection, container,
-    debug, demo, dns, doctor, event, exec, explain, force_leave, format_error, forward_config,
-    history, info, init, join, keygen, keyring, kv, leave, list, lock, maint, man, members,
-    migrate, monitor, operator, print, reload, rtt, services, snapshot, status, sync, text, tls,
-    unknown_command, unsupported, validate, version, watch,
+    Command, Definition, acl, agent, catalog, closed_cluster, commands, completion, connection,
+    container, debug, demo, dns, doctor, event, exec, explain, force_leave, format_error,
+    forward_config, history, info, init, join, keygen, keyring, kv, leave, lock, maint, man,
+    members, migrate, monitor, operator, overview, print, reload, rtt, services, snapshot, status,
+    sync, text, tls, unknown_command, unsupported, validate, version, watch,
 };
 
-pub(super) const COMMANDS: [Command; 44] = commands! {
+pub(super) const COMMANDS: [Command; 45] = commands! {
     "acl" => [acl::COMMANDS, "Manages access control."]: "Manages tokens, policies and roles",
     "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
     "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog, and removes instances."]:
@@ -29,6 +29,7 @@ pub(super) const COMMANDS: [Command; 44] = commands! {
         "Marks a failed member as left",
     "forward-config" => forward_config::run(forward_config::Options):
         "Prints resolver settings that forward to herald",
+    "help" => help(HelpOptions): "Shows the flags and examples of a command",
     "history" => history::run(history::Options): "Lists what has changed, and when",
     "info" => info::run(info::Options): "Shows an agent's statistics",
     "init" => init::run(init::Options): "Sets up this machine, in a new or an existing cluster",
@@ -68,6 +69,13 @@ pub(super) const COMMANDS: [Command; 44] = commands! {
         "Shows keys, services or events, or runs a program at each change",
 };
 
+/// Shows the help of a command, as its flag -h does. Without a command, lists all commands.
+#[derive(Debug, clap::Parser)]
+struct HelpOptions {
+    /// The command, followed by its subcommands.
+    command: Vec<String>,
+}
+
 /// Runs the command in `arguments`, which exclude the program name, and returns the exit code.
 pub fn run(arguments: &[String]) -> u8 {
     match dispatch(arguments) {
@@ -97,18 +105,18 @@ fn lacks_leader(error: &anyhow::Error) -> bool {
 
 fn dispatch(arguments: &[String]) -> Result<(), Exit> {
     let Some((name, rest)) = arguments.split_first() else {
-        eprint!("{}", overview());
+        eprint!("{}", overview::render(&COMMANDS));
         return Err(Exit::Code(EXIT_UNKNOWN_COMMAND));
     };
     if let Some(flag) = name.strip_prefix('-') {
         // The version and help flags are the only ones allowed before a command.
         return match flag.trim_start_matches('-') {
             "v" | "version" => version::run(&[]),
-            "h" | "help" => Err(Exit::Help(overview())),
+            "h" | "help" => Err(Exit::Help(overview::render(&COMMANDS))),
             _ => {
                 eprintln!("Invalid flags before the subcommand. If these flags are for");
                 eprintln!("the subcommand, please put them after the subcommand.\n");
-                eprintln!("{}", overview());
+                eprintln!("{}", overview::render(&COMMANDS));
                 Err(Exit::Code(1))
             }
         };
@@ -125,9 +133,20 @@ fn dispatch(arguments: &[String]) -> Result<(), Exit> {
     (command.run)(name, rest)
 }
 
-fn overview() -> String {
-    let usage = "Usage: herald [--version] [--help] <command> [<args>]\n\n";
-    format!("{usage}Available commands are:\n{}\n", list(&COMMANDS))
+fn help(options: &HelpOptions) -> Result<(), Exit> {
+    let mut arguments = Vec::new();
+    let mut candidates: &[Command] = &COMMANDS;
+    for word in &options.command {
+        arguments.push(word.clone());
+        let found = candidates.iter().find(|command| command.name == word);
+        // Drop the words after the command's name, or `help exec reboot` would run `reboot -h`.
+        let Some(&Command { definition: Definition::Subcommands(subcommands), .. }) = found else {
+            break;
+        };
+        candidates = subcommands;
+    }
+    arguments.push("-h".to_owned());
+    dispatch(&arguments)
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap
 }
 
 /// Builds a command that has no subcommands. Its flags are sorted, and its boolean flags take no
-/// value, since that is how users type them.
+/// value, since that is how users type them. Hidden flags are omitted.
 fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> clap::Command {
     let long_about = strip_backticks(command.get_long_about().or(command.get_about()));
     let mut leaf_command = clap::Command::new(name)
@@ -42,7 +42,8 @@ fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> cla
         .disable_help_flag(true)
         .arg(help());
 
-    let mut arguments: Vec<&Arg> = command.get_arguments().collect();
+    let mut arguments: Vec<&Arg> =
+        command.get_arguments().filter(|argument| !argument.is_hide_set()).collect();
     arguments.sort_by_key(|argument| argument.get_long());
     // Position 0 is taken by `-h`.
     for (position, argument) in (1_usize..).zip(arguments) {
@@ -59,10 +60,14 @@ fn as_typed(argument: &Arg) -> Arg {
     }
     // A boolean flag is declared again as a plain switch, so that completions do not offer a value
     // after it.
-    Arg::new(argument.get_id().clone())
+    let switch = Arg::new(argument.get_id().clone())
         .action(ArgAction::SetTrue)
         .long(argument.get_long().unwrap_or_default().to_owned())
-        .help(help_text)
+        .help(help_text);
+    match argument.get_help_heading() {
+        Some(heading) => switch.help_heading(heading.to_owned()),
+        None => switch,
+    }
 }
 
 fn help() -> Arg {

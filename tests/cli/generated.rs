@@ -109,6 +109,9 @@ async fn there_is_a_manual_page_for_each_command() {
     assert!(text.contains(start), "{text}");
     let flag = "\\fB\\-reason\\fR \\fI<text>\\fR\nReason for the maintenance; requires \\-enable\n";
     assert!(text.contains(flag), "{text}");
+    assert!(text.contains("CONNECTION OPTIONS"), "{text}");
+    let (_, examples) = text.split_once(".SH EXAMPLES\n").unwrap();
+    assert!(examples.contains("\nherald maint \\-disable\n"), "{text}");
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ async fn missing_command_prints_usage_to_stderr_and_exits_with_127() {
     assert_eq!((finished.code, finished.out.as_str()), (127, ""));
     let usage = finished.err;
     assert!(usage.starts_with("Usage: herald "), "{usage}");
+    assert!(usage.contains("\nCommon commands:\n    agent "), "{usage}");
     assert!(usage.contains("\n    members "));
 }
 
@@ -152,11 +153,21 @@ Usage: herald validate [options] [FILES...]
   validated on their own, but a health check that refers to a service needs that
   service's file too
 
+Options:
+
   -config-format=<language>
      Format of all files, regardless of extension: hcl or json
 
   -quiet
      Print nothing if the configuration is valid
+
+Examples:
+
+  # Check an agent's configuration before a restart
+  herald validate /etc/herald.d
+
+  # Check one service definition
+  herald validate db.hcl
 ";
     herald(&["validate", "-h"]).await.assert_output(0, text, "");
 
@@ -169,6 +180,33 @@ Usage: herald validate [options] [FILES...]
 ";
     assert!(finished.out.contains(fragment), "{}", finished.out);
     assert!(finished.out.lines().all(|line| line.len() <= 80));
+}
+
+#[tokio::test]
+async fn help_has_own_flags_first_and_omits_those_for_compatibility() {
+    let help = herald(&["lock", "-h"]).await.out;
+    let (own, shared) = help.split_once("\nConnection options:\n").unwrap();
+    assert!(own.contains("\n  -verbose\n"), "{help}");
+    assert!(shared.contains("\n  -ca-file="), "{help}");
+    for hidden in ["-try", "-rpc-addr"] {
+        assert!(!help.contains(hidden), "{help}");
+    }
+}
+
+#[tokio::test]
+async fn help_command_prints_the_same_as_the_flag() {
+    for name in [&[][..], &["agent"], &["kv"], &["acl", "token", "create"]] {
+        let expected = herald(&[name, &["-h"]].concat()).await.out;
+        herald(&[&["help"][..], name].concat()).await.assert_output(0, &expected, "");
+    }
+    let text = "There is no command \"membrs\", did you mean herald members?\n";
+    herald(&["help", "membrs"]).await.assert_output(127, "", text);
+}
+
+#[tokio::test]
+async fn help_command_never_runs_a_program() {
+    let expected = herald(&["container", "-h"]).await.out;
+    herald(&["help", "container", "echo"]).await.assert_output(0, &expected, "");
 }
 
 #[tokio::test]

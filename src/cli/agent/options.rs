@@ -145,9 +145,9 @@ flags! {
     /// File to write the process ID to.
     "pid-file" Text("path") => "pid_file",
     /// Gossip protocol version: 2 or 3, which are equivalent in herald.
-    "protocol" Number("version") => "protocol",
+    "protocol" Number("version") => "protocol" hidden,
     /// Raft protocol version: 3.
-    "raft-protocol" Number("version") => "raft_protocol",
+    "raft-protocol" Number("version") => "raft_protocol" hidden,
     /// Upstream name server for names outside herald's zones; may be repeated.
     "recursor" Item("address") => "recursors",
     /// Rejoin previously known members, even if this agent left the cluster.
@@ -172,7 +172,7 @@ flags! {
     /// Do not start outside a closed cluster. `herald init` creates one.
     "secure" Boolean => "secure",
     /// Network segment; only the default segment exists.
-    "segment" Text("name") => "segment",
+    "segment" Text("name") => "segment" hidden,
     /// Network whose agents may join the LAN pool, such as 10.0.0.0/8; may be repeated. Default:
     /// all.
     "serf-lan-allowed-cidrs" Item("network") => "serf_lan_allowed_cidrs",
@@ -204,19 +204,19 @@ flags! {
     /// Metadata of this node; may be repeated.
     "node-meta" Pair("key:value") => "node_meta",
 
-    // The hidden flags belong to unsupported Consul features. The module `unsupported` of
+    // The flags below belong to unsupported Consul features. The module `unsupported` of
     // `herald_config` says which values they accept.
-    /// Network that may write over HTTP.
+    /// Network that may write over HTTP; not supported.
     "allow-write-http-from" Item("network") => "http_config.allow_write_http_from" hidden,
     /// Do not derive the node ID from the host, which herald never does.
     "disable-host-node-id" Boolean => "disable_host_node_id" hidden,
     /// Port for the gRPC API of the service mesh, which is never opened.
     "grpc-port" Number("port") => "ports.grpc" hidden,
-    /// The same with TLS.
+    /// Like `-grpc-port`, with TLS.
     "grpc-tls-port" Number("port") => "ports.grpc_tls" hidden,
     /// Run as a non-voting server; only false is accepted.
     "non-voting-server" Boolean => "non_voting_server" hidden,
-    /// Gateway to another datacenter.
+    /// Gateway to another datacenter; not supported.
     "primary-gateway" Item("address") => "primary_gateways" hidden,
     /// Run as a non-voting server; only false is accepted.
     "read-replica" Boolean => "read_replica" hidden,

@@ -85,7 +85,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "duration", value_parser = duration::parse)]
     timeout: Option<SignedDuration>,
     /// Legacy alias of -timeout.
-    #[arg(long = "try", value_name = "duration", value_parser = duration::parse)]
+    #[arg(long = "try", value_name = "duration", value_parser = duration::parse, hide = true)]
     try_for: Option<SignedDuration>,
     /// Print each step.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
