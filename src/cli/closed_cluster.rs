@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use herald_config::closed_cluster_store;
@@ -16,6 +17,7 @@ use herald_trust::{self as trust, Failure, Files, Identity, Member, Reply, Terms
 
 use super::environment::DEFAULT_DATA_DIR;
 use super::flags::parse_duration;
+use super::output::{FormatFlag, print_json};
 use super::table::{row, table};
 use super::text::{escape, format_time};
 use super::{Command, block_on, commands, print};
@@ -181,23 +183,61 @@ fn create(options: &CreateOptions) -> Result<()> {
 struct ListOptions {
     #[command(flatten)]
     local: Server,
+    #[command(flatten)]
+    format: FormatFlag,
     /// List the machines instead, each with the secret that it has joined with.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     nodes: bool,
 }
 
 fn list(options: &ListOptions) -> Result<()> {
-    let Reply { secrets, machines, .. } = options.local.execute(&trust::Command::List)?;
-    let rows = if options.nodes { machine_rows(&machines) } else { secret_rows(secrets) };
+    let Reply { mut secrets, machines, .. } = options.local.execute(&trust::Command::List)?;
+    secrets.sort_by_key(|terms| (terms.role == Role::Client, terms.expires));
+    if options.format.is_json() {
+        // Do not serialize the records themselves: they hold the digests of the secrets.
+        let listed: Value = if options.nodes {
+            machines.iter().map(machine_json).collect()
+        } else {
+            secrets.iter().map(secret_json).collect()
+        };
+        print_json(&listed);
+        return Ok(());
+    }
+    let rows = if options.nodes { machine_rows(&machines) } else { secret_rows(&secrets) };
     print(&table(&rows));
     Ok(())
 }
 
-fn secret_rows(mut secrets: Vec<Terms>) -> Vec<Vec<String>> {
-    secrets.sort_by_key(|terms| (terms.role == Role::Client, terms.expires));
+fn secret_status(terms: &Terms) -> &str {
+    terms.end(clock::timestamp().0).unwrap_or("valid")
+}
+
+fn secret_json(terms: &Terms) -> Value {
+    json!({
+        "ID": terms.id(),
+        "Role": terms.role.to_string(),
+        "Status": secret_status(terms),
+        "Expires": format_time(terms.expires),
+        "UsesLeft": terms.uses_left,
+        "Services": terms.services,
+    })
+}
+
+fn machine_json(machine: &Identity) -> Value {
+    json!({
+        "Node": machine.node,
+        "Datacenter": machine.datacenter,
+        "Role": machine.role.to_string(),
+        "Joined": format_time(machine.joined),
+        "JoinSecretID": machine.secret_id,
+        "Services": machine.services,
+    })
+}
+
+fn secret_rows(secrets: &[Terms]) -> Vec<Vec<String>> {
     let mut rows = vec![row!["ID", "Role", "Status", "Expires", "Uses left", "Services"]];
     for terms in secrets {
-        let status = terms.end(clock::timestamp().0).unwrap_or("valid");
+        let status = secret_status(terms);
         let uses = terms.uses_left.map_or_else(|| "any".to_owned(), |uses| uses.to_string());
         let expires = format_time(terms.expires);
         rows.push(row![terms.id(), terms.role, status, expires, uses, terms.services.join(",")]);

@@ -15,8 +15,9 @@ use herald_reports::callers::{Caller, CallerList};
 use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;
 use super::members::Member;
+use super::output::{FormatFlag, print_json};
 use super::table::{row, table};
-use super::text::{Format, escape, format_time};
+use super::text::{escape, format_time, with_omitted};
 use super::{Command, block_on, commands, print};
 
 pub(super) const COMMANDS: [Command; 2] = commands! {
@@ -32,6 +33,8 @@ const CALLERS_FAILED: &str = "Error listing the callers";
 struct TailOptions {
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Show only the names that match this pattern, such as `*.service.consul`.
     #[arg(long, value_name = "pattern")]
     name: Option<String>,
@@ -41,7 +44,7 @@ struct TailOptions {
     /// Show only the answers with this status, such as `nxdomain` or `servfail`.
     #[arg(long, value_name = "status")]
     status: Option<String>,
-    /// Print each answer as a line of JSON.
+    /// Print each answer as a line of JSON, as -format=json does.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     json: bool,
 }
@@ -52,22 +55,19 @@ fn tail(options: &TailOptions) -> Result<()> {
     let address = encode(options.client.as_deref().unwrap_or_default());
     let status = encode(options.status.as_deref().unwrap_or_default());
     let path = format!("/v1/agent/dns/queries?name={name}&client={address}&status={status}");
-    let format = if options.json { Format::Json } else { Format::Text };
-    block_on(follow(&client, &path, format))?
+    block_on(follow(&client, &path, options))?
 }
 
 /// Prints the stream of answers until interrupted or until standard output is closed.
-async fn follow(client: &HttpClient, path: &str, format: Format) -> Result<()> {
+async fn follow(client: &HttpClient, path: &str, options: &TailOptions) -> Result<()> {
+    let is_json = options.json || options.format.is_json();
     let mut interruption = InterruptListener::listen()?;
     let mut buffer = Vec::new();
     let mut is_stdout_closed = false;
     let stream = client.stream(path, |bytes| {
         buffer.extend_from_slice(bytes);
         let lines = take_complete_lines(&mut buffer);
-        let text = match format {
-            Format::Json => lines,
-            Format::Text => lines.lines().map(describe).collect(),
-        };
+        let text = if is_json { lines } else { lines.lines().map(describe).collect() };
 
         let mut out = std::io::stdout().lock();
         // A closed pipe ends the command.
@@ -123,7 +123,7 @@ fn describe(json: &str) -> String {
 }
 
 /// Lists the clients that have asked DNS for a service, or for any service, at all agents of the
-/// datacenter that have `dns_config.callers.enabled`. Clients that use the HTTP API, or that ask a
+/// datacenter that count them, as they do by default. Clients that use the HTTP API, or that ask a
 /// resolver which then asks herald, are not listed themselves. With ACLs, the command shows the counts of
 /// those agents whose log the token may read.
 #[derive(Debug, clap::Parser)]
@@ -133,9 +133,8 @@ struct CallersOptions {
     /// List the names that were asked for and do not exist.
     #[arg(long, num_args = 0..=1, default_value_t = false, conflicts_with = "service")]
     missing: bool,
-    /// Output format: `text` or `json`.
-    #[arg(long, value_name = "format", default_value = "text")]
-    format: Format,
+    #[command(flatten)]
+    format: FormatFlag,
     /// The service, or `NAME.query` for a prepared query.
     service: Option<String>,
 }
@@ -145,8 +144,8 @@ fn callers(options: &CallersOptions) -> Result<()> {
     let service = encode(options.service.as_deref().unwrap_or_default());
     let path = format!("/v1/dns/callers?service={service}&missing={}", options.missing);
     let body: Value = block_on(client.get(&path))?.context(CALLERS_FAILED)?;
-    if options.format == Format::Json {
-        print(&format!("{body:#}\n"));
+    if options.format.is_json() {
+        print_json(&body);
         return Ok(());
     }
     let report = CallerList::deserialize(body).context(CALLERS_FAILED)?;
@@ -182,7 +181,7 @@ fn callers_table(callers: &[Caller]) -> String {
     }
     let mut rows = vec![row!["Name", "Client", "Node", "Services", "Queries", "Last query"]];
     for caller in callers {
-        let services = caller.services.join(",");
+        let services = with_omitted(caller.services.join(","), caller.omitted_services);
         let last_seen = format_time(caller.last_seen);
         rows.push(row![
             caller.name,
@@ -194,4 +193,16 @@ fn callers_table(callers: &[Caller]) -> String {
         ]);
     }
     table(&rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cut_list_of_services_is_marked() {
+        let services = vec!["a".to_owned(), "b".to_owned()];
+        let text = callers_table(&[Caller { services, omitted_services: 54, ..Caller::default() }]);
+        assert!(text.contains("  a,b and 54 more  "), "{text}");
+    }
 }

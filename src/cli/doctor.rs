@@ -14,12 +14,14 @@ use herald_types::SERVERS_SERVICE;
 use super::agent_self::AgentSelf;
 use super::connection::ConnectionFlags;
 use super::exit::Exit;
-use super::table::{row, table};
-use super::text::Format;
+use super::output::{FormatFlag, print_json};
+use super::table::{health_table, row};
 use super::{block_on, print};
 
 /// How long this host's resolver may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Position of a finding's status in the table.
+const STATUS_COLUMN: usize = 0;
 /// Exit code if the worst finding is a warning.
 const EXIT_WARNING: u8 = 2;
 /// Exit code if there is a failure.
@@ -37,9 +39,8 @@ const EXIT_FAILURE: u8 = 3;
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
-    /// Output format: `text` or `json`.
-    #[arg(long, value_name = "format", default_value = "text")]
-    format: Format,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
@@ -53,10 +54,11 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
 }
 
 /// Prints findings, and returns the exit code of the worst.
-pub(super) fn report(findings: &[Finding], format: Format) -> Result<(), Exit> {
-    match format {
-        Format::Text => print(&findings_table(findings)),
-        Format::Json => print(&format!("{:#}\n", json!(findings))),
+pub(super) fn report(findings: &[Finding], format: FormatFlag) -> Result<(), Exit> {
+    if format.is_json() {
+        print_json(&json!(findings));
+    } else {
+        print(&findings_table(findings));
     }
     // `Status` is ordered by severity, so the maximum is the worst.
     match findings.iter().map(|finding| finding.status).max() {
@@ -74,7 +76,7 @@ fn findings_table(findings: &[Finding]) -> String {
             rows.push(row!["", "", format!("Fix: {}", finding.fix)]);
         }
     }
-    table(&rows)
+    health_table(&rows, &[STATUS_COLUMN])
 }
 
 /// Returns the first address that this host's resolver has for `name`, if it answers in time.

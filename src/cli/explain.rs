@@ -8,9 +8,13 @@ use herald_http_client::encode;
 use herald_wire::explanation::{ClientAnswer, Explanation, InstanceReport, Instances, Records};
 
 use super::connection::ConnectionFlags;
-use super::table::{row, table};
+use super::output::{FormatFlag, print_json};
+use super::table::{health_table, row, table};
 use super::text::{escape, escape_except_tabs, format_since};
 use super::{block_on, print, suggestion};
+
+/// Position of the column `In` in the table of instances.
+const IN_COLUMN: usize = 0;
 
 /// Explains how a DNS question is answered: which form of name it asks for (such as a service or a
 /// node), why each instance is included or excluded, what is omitted because of limits, and where
@@ -19,9 +23,8 @@ use super::{block_on, print, suggestion};
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
-    /// Output format: `text` or `json`.
-    #[arg(long, value_name = "format", default_value = "text")]
-    format: String,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Address of the client that asks, for zone-aware answers. Default: one on the agent's machine.
     #[arg(long, value_name = "address")]
     client: Option<std::net::IpAddr>,
@@ -38,18 +41,14 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
     let client = options.connection.client()?;
     let error_context = "Error explaining";
-    match options.format.as_str() {
-        "text" => {
-            let mut explanation = block_on(client.get(&path))?.context(error_context)?;
-            block_on(suggestion::add_suggestion(&mut explanation, &client))?;
-            show(&explanation);
-        }
-        "json" => {
-            // Decode into a plain value, so that fields unknown to this version are preserved.
-            let explanation: Value = block_on(client.get(&path))?.context(error_context)?;
-            print(&format!("{explanation:#}\n"));
-        }
-        other => bail!("-format {other:?} must be text or json"),
+    if options.format.is_json() {
+        // Decode into a plain value, so that fields unknown to this version are preserved.
+        let explanation: Value = block_on(client.get(&path))?.context(error_context)?;
+        print_json(&explanation);
+    } else {
+        let mut explanation = block_on(client.get(&path))?.context(error_context)?;
+        block_on(suggestion::add_suggestion(&mut explanation, &client))?;
+        show(&explanation);
     }
     Ok(())
 }
@@ -101,7 +100,7 @@ fn show_instances(instances: &Instances) {
         let InstanceReport { node, id, address, port, reason, .. } = instance;
         rows.push(row![yes_or_no(instance.included), node, id, address, port, reason]);
     }
-    print(&table(&rows));
+    print(&health_table(&rows, &[IN_COLUMN]));
     show_failing_checks(&instances.shown);
 }
 
@@ -125,17 +124,33 @@ fn show_failing_checks(instances: &[InstanceReport]) {
 /// Prints a table of the responses that different kinds of DNS client would get.
 fn show_answers(answers: &[ClientAnswer]) {
     let mut rows = vec![row!["Client", "Status", "Records", "Bytes", "TC", "Left out"]];
-    for answer in answers {
-        let ClientAnswer { client, status, records, bytes, .. } = answer;
-        let left_out = answer.limit.as_deref().unwrap_or("nothing");
-        rows.push(row![client, status, records, bytes, yes_or_no(answer.truncated), left_out]);
-    }
+    rows.extend(answer_rows(answers));
     print(&format!("\n{}", table(&rows)));
 
     // The clients usually get the same extended error, so print it once.
     for error in answers.iter().flat_map(|answer| &answer.errors).dedup() {
         print(&format!("Extended error {}\n", escape(error)));
     }
+}
+
+/// Returns a row for each kind of client, or a single row if they all get the same answer.
+fn answer_rows(answers: &[ClientAnswer]) -> Vec<Vec<String>> {
+    let answer_row = |answer: &ClientAnswer, client: &str, bytes: &str| {
+        let left_out = answer.limit.as_deref().unwrap_or("nothing");
+        row![client, answer.status, answer.records, bytes, yes_or_no(answer.truncated), left_out]
+    };
+
+    // The sizes are not compared, because EDNS itself adds bytes.
+    if let Some(first) = answers.first()
+        && answers.iter().map(|answer| answer_row(answer, "", "")).all_equal()
+    {
+        let sizes = answers.iter().map(|answer| answer.bytes).sorted().dedup().join(" or ");
+        return vec![answer_row(first, "UDP and TCP", &sizes)];
+    }
+    answers
+        .iter()
+        .map(|answer| answer_row(answer, &answer.client, &answer.bytes.to_string()))
+        .collect()
 }
 
 /// Prints the records that a client gets over UDP with EDNS, by section.
@@ -155,4 +170,26 @@ fn show_records(records: &Records) {
 
 fn yes_or_no(condition: bool) -> &'static str {
     if condition { "yes" } else { "no" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_share_a_row_only_if_their_answers_agree() {
+        let mut answers = [55, 66, 66].map(|bytes| ClientAnswer {
+            status: "NOERROR".to_owned(),
+            records: 1,
+            bytes,
+            ..ClientAnswer::default()
+        });
+        assert_eq!(
+            answer_rows(&answers),
+            [["UDP and TCP", "NOERROR", "1", "55 or 66", "no", "nothing"]]
+        );
+
+        answers[0].truncated = true;
+        assert_eq!(answer_rows(&answers).len(), 3);
+    }
 }

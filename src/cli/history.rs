@@ -13,32 +13,35 @@ use herald_runtime::clock;
 
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::flags::parse_duration;
-use super::table::{row, table};
-use super::text::{Format, format_time};
+use super::output::{FormatFlag, print_json};
+use super::table::{health_table, row};
+use super::text::format_time;
 use super::{block_on, print};
 
+/// Positions of the columns `From` and `To` in the table.
+const HEALTH_COLUMNS: [usize; 2] = [3, 4];
 /// Position of the column `Author` in the table.
 const AUTHOR_COLUMN: usize = 5;
 const READ_FAILED: &str = "Error reading the history";
 
 /// Lists recent changes of health status, registrations, membership and leadership, oldest first.
 /// The servers retain 10,000 changes. Times are in UTC. Any server can answer, as with -stale, so
-/// the command works without a leader. With ACLs, the author of a change is the accessor ID of the
-/// token that made it.
+/// the command works without a leader. With ACLs, the author of a change is the
+/// token that made it. JSON lists the newest change first.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
     #[command(flatten)]
     read: ReadFlags,
-    /// Only changes of this service, and health changes of the nodes that currently run it.
+    /// Only changes of this service, and health changes of the nodes that run or ran it.
     #[arg(long, value_name = "name")]
     service: Option<String>,
     /// Only changes of this node and of what is registered on it.
     #[arg(long, value_name = "name")]
     node: Option<String>,
-    /// Only changes of this kind: `status`, `registration`, `deregistration`, `membership` or
-    /// `leadership`.
+    /// Only changes of this kind: `status`, `registration`, `deregistration`, `membership`,
+    /// `leadership` or `restore`.
     #[arg(long, value_name = "kind")]
     kind: Option<String>,
     /// Only changes that are at most this old, such as `1h`.
@@ -50,9 +53,8 @@ pub(super) struct Options {
     /// Maximum number of changes, from 1 to 10000.
     #[arg(long, value_name = "count", default_value = "100")]
     limit: NonZeroUsize,
-    /// Output format: `text` or `json`. JSON lists the newest change first.
-    #[arg(long, value_name = "format", default_value = "text")]
-    format: Format,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
@@ -63,8 +65,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if headers.get("x-consul-knownleader").is_some_and(|known_leader| known_leader == "false") {
         eprintln!("The server has no leader: changes since it lost the leader are missing.");
     }
-    if options.format == Format::Json {
-        print(&format!("{response:#}\n"));
+    if options.format.is_json() {
+        print_json(&response);
         return Ok(());
     }
 
@@ -88,7 +90,11 @@ fn changes_table(changes: &[Change<'_>]) -> String {
     for change in changes.iter().rev() {
         let Change { service, text, from, to, author, .. } = change;
         let time = format_time(change.time);
-        let output = change.output.lines().next().unwrap_or_default();
+        let output: &str = if change.summary.is_empty() { &change.output } else { &change.summary };
+        let author = match change.author_description.as_str() {
+            "" => author.to_string(),
+            description => format!("{description} ({author})"),
+        };
         rows.push(row![time, service, text, from, to, author, output]);
     }
 
@@ -98,7 +104,7 @@ fn changes_table(changes: &[Change<'_>]) -> String {
             row.remove(AUTHOR_COLUMN);
         }
     }
-    table(&rows)
+    health_table(&rows, &HEALTH_COLUMNS)
 }
 
 impl Options {

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
+use serde_json::json;
 
 use super::connection::ConnectionFlags;
+use super::output::{FormatFlag, print_json};
 use super::text::escape;
 use super::{block_on, print};
 
@@ -16,6 +18,8 @@ use super::{block_on, print};
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 #[derive(Deserialize)]
@@ -31,10 +35,14 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let raft_state = agent.stats.get("raft").and_then(|raft| raft.get("state"));
     let has_stopped = raft_state.is_some_and(|state| state == "Shutdown");
 
-    for (group, stats) in agent.stats {
-        print(&format!("{}:\n", escape(&group)));
-        for (key, value) in stats {
-            print(&format!("\t{} = {}\n", escape(&key), escape(&value)));
+    if options.format.is_json() {
+        print_json(&json!(agent.stats));
+    } else {
+        for (group, stats) in agent.stats {
+            print(&format!("{}:\n", escape(&group)));
+            for (key, value) in stats {
+                print(&format!("\t{} = {}\n", escape(&key), escape(&value)));
+            }
         }
     }
 

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use herald_config::resolve_key_argument;
 use herald_http_client::{HttpClient, Method};
 
 use super::connection::{ConnectionFlags, with_query};
+use super::output::{FormatFlag, print_json};
 use super::text::escape;
 use super::{block_on, print};
 
@@ -25,6 +26,8 @@ const MAX_RELAY_FACTOR: i64 = 5;
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Install this key, so that members can decrypt with it.
     #[arg(long, value_name = "key", default_value = "")]
     install: String,
@@ -80,12 +83,17 @@ struct Pool {
 
 pub(super) fn run(options: &Options) -> Result<()> {
     let action = options.action()?;
+    if options.format.is_json() && !options.list && !options.list_primary {
+        bail!("-format=json may only be provided with -list or -list-primary");
+    }
     let path = options.path(action)?;
     let client = options.connection.client()?;
     match action {
-        Action::List => list_keys(&client, &path, "installed", |pool| &pool.keys),
+        Action::List => list_keys(&client, &path, options.format, "installed", |pool| &pool.keys),
         Action::ListPrimary => {
-            list_keys(&client, &path, "installed primary", |pool| &pool.primary_keys)
+            list_keys(&client, &path, options.format, "installed primary", |pool| {
+                &pool.primary_keys
+            })
         }
         Action::Install(key) => change_key(&client, &path, Method::POST, "Installing new", key),
         Action::Use(key) => change_key(&client, &path, Method::PUT, "Changing primary", key),
@@ -97,11 +105,18 @@ pub(super) fn run(options: &Options) -> Result<()> {
 fn list_keys(
     client: &HttpClient,
     path: &str,
+    format: FormatFlag,
     adjective: &str,
     select: fn(&Pool) -> &BTreeMap<String, usize>,
 ) -> Result<()> {
-    print(&format!("==> Gathering {adjective} encryption keys...\n"));
+    if !format.is_json() {
+        print(&format!("==> Gathering {adjective} encryption keys...\n"));
+    }
     let pools: Vec<Pool> = block_on(client.get(path))?.context("error")?;
+    if format.is_json() {
+        print_json(&pools.iter().map(|pool| pool.to_json(select(pool))).collect::<Value>());
+        return Ok(());
+    }
     for pool in &pools {
         pool.print(select(pool));
     }
@@ -173,6 +188,19 @@ impl Options {
 }
 
 impl Pool {
+    /// Returns what [`Self::print`] shows, and no other keys.
+    fn to_json(&self, keys: &BTreeMap<String, usize>) -> Value {
+        json!({
+            "WAN": self.wan,
+            "Datacenter": self.datacenter,
+            "Segment": self.segment,
+            "Error": self.error,
+            "Messages": self.messages,
+            "Keys": keys,
+            "NumNodes": self.num_nodes,
+        })
+    }
+
     /// Prints the pool's heading and messages, and then `keys`, which is either `self.keys` or
     /// `self.primary_keys`.
     fn print(&self, keys: &BTreeMap<String, usize>) {

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use herald_http_client::{HttpClient, encode};
 use herald_types::{NODE_MAINTENANCE, maintained_service};
 
 use super::connection::{ConnectionFlags, parameter, with_query};
+use super::output::{FormatFlag, print_json};
 use super::text::escape;
 use super::{block_on, print};
 
@@ -20,6 +21,8 @@ use super::{block_on, print};
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Disable maintenance mode.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     disable: bool,
@@ -45,16 +48,29 @@ struct Check {
     service_id: String,
 }
 
+impl Check {
+    fn to_json(&self) -> Value {
+        json!({"Node": self.node, "ServiceID": self.service_id, "Reason": self.notes})
+    }
+}
+
 pub(super) fn run(options: &Options) -> Result<()> {
     options.validate()?;
     let client = options.connection.client()?;
-    if options.enable || options.disable { options.set_maintenance(&client) } else { show(&client) }
+    if options.enable || options.disable {
+        options.set_maintenance(&client)
+    } else {
+        show(&client, options.format)
+    }
 }
 
 impl Options {
     fn validate(&self) -> Result<()> {
         if self.enable && self.disable {
             bail!("Only one of -enable or -disable may be provided");
+        }
+        if self.format.is_json() && (self.enable || self.disable) {
+            bail!("-format=json may not be provided with -enable or -disable");
         }
         if self.reason.is_some() && !self.enable {
             bail!("-reason may only be provided with -enable");
@@ -89,17 +105,23 @@ impl Options {
 }
 
 /// Prints the node and the services that are in maintenance, each with its reason.
-fn show(client: &HttpClient) -> Result<()> {
+fn show(client: &HttpClient, format: FormatFlag) -> Result<()> {
     let checks: BTreeMap<String, Check> =
         block_on(client.get("/v1/agent/checks"))?.context("Error getting checks")?;
     // Maintenance mode is a check with a reserved ID, whose notes hold the reason.
-    for check in checks.values() {
-        let subject = match check.id.as_str() {
-            NODE_MAINTENANCE => format!("Node:\n  Name:   {}", escape(&check.node)),
-            id if maintained_service(id).is_some() => {
-                format!("Service:\n  ID:     {}", escape(&check.service_id))
-            }
-            _ => continue,
+    let in_maintenance = checks
+        .values()
+        .filter(|check| check.id == NODE_MAINTENANCE || maintained_service(&check.id).is_some());
+    if format.is_json() {
+        print_json(&in_maintenance.map(Check::to_json).collect::<Value>());
+        return Ok(());
+    }
+
+    for check in in_maintenance {
+        let subject = if check.id == NODE_MAINTENANCE {
+            format!("Node:\n  Name:   {}", escape(&check.node))
+        } else {
+            format!("Service:\n  ID:     {}", escape(&check.service_id))
         };
         let reason = escape(&check.notes);
         print(&format!("{subject}\n  Reason: {reason}\n\n"));

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde::Deserialize;
+use serde_json::{Value, json};
 
 use herald_agent::OPEN_NOTICE;
 use herald_gossip::tags;
@@ -13,7 +14,8 @@ use herald_http_client::{Target, encode};
 use super::acl::report_missing_permission;
 use super::connection::{ConnectionFlags, parameter, with_query};
 use super::exit::Exit;
-use super::table::{row, table};
+use super::output::{FormatFlag, print_json};
+use super::table::{health_table, row};
 use super::text::format_pairs;
 use super::{block_on, print};
 
@@ -23,6 +25,8 @@ const STATUS_LEAVING: u8 = 2;
 const STATUS_LEFT: u8 = 3;
 const STATUS_FAILED: u8 = 4;
 
+/// Position of the column `Status` in the table.
+const STATUS_COLUMN: usize = 2;
 /// Exit code if no member is listed, as in Consul.
 const EXIT_NO_MEMBERS: u8 = 2;
 
@@ -31,6 +35,8 @@ const EXIT_NO_MEMBERS: u8 = 2;
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    format: FormatFlag,
     /// List the servers of all datacenters.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,
@@ -44,7 +50,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "expression")]
     filter: Option<String>,
     /// List only members of this network segment.
-    #[arg(long, value_name = "name", default_value = "_all")]
+    #[arg(long, value_name = "name", default_value = "_all", hide = true)]
     segment: String,
 }
 
@@ -80,10 +86,16 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
         member.label_segment();
     }
     members.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
-    if members.is_empty() {
-        return Err(Exit::Code(EXIT_NO_MEMBERS));
-    }
 
+    if options.format.is_json() {
+        print_json(&members.iter().map(Member::to_json).collect::<Value>());
+    } else if !members.is_empty() {
+        print(&members_table(&members, options));
+    }
+    if members.is_empty() { Err(Exit::Code(EXIT_NO_MEMBERS)) } else { Ok(()) }
+}
+
+fn members_table(members: &[Member], options: &Options) -> String {
     let mut rows = Vec::new();
     if options.detailed {
         rows.push(row!["Node", "Address", "Status", "Tags"]);
@@ -92,8 +104,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
         rows.push(row!["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]);
         rows.extend(members.iter().map(Member::summary_row));
     }
-    print(&table(&rows));
-    Ok(())
+    health_table(&rows, &[STATUS_COLUMN])
 }
 
 impl Options {
@@ -184,12 +195,29 @@ impl Member {
         (self.tag("segment"), &self.name)
     }
 
-    fn summary_row(&self) -> Vec<String> {
-        let kind = match self.tag("role") {
+    fn kind(&self) -> &'static str {
+        match self.tag("role") {
             "consul" => "server",
             "node" => "client",
             _ => "unknown",
-        };
+        }
+    }
+
+    fn to_json(&self) -> Value {
+        json!({
+            "Node": self.name,
+            "Address": self.address().to_string(),
+            "Status": self.status(),
+            "Type": self.kind(),
+            "Build": self.build(),
+            "Protocol": self.protocol_cur,
+            "Datacenter": self.tag("dc"),
+            "Tags": self.tags,
+        })
+    }
+
+    fn summary_row(&self) -> Vec<String> {
+        let kind = self.kind();
         let mut cells = row![self.name, self.address(), self.status(), kind];
         // A member with an unknown role is some other program built on Serf, whose tags mean
         // something else.

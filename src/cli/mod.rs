@@ -12,6 +12,7 @@ mod agent;
 mod agent_self;
 mod catalog;
 mod closed_cluster;
+mod colour;
 mod completion;
 mod connection;
 mod container;
@@ -22,6 +23,7 @@ mod dns;
 mod doctor;
 mod environment;
 mod event;
+mod examples;
 mod exec;
 mod exit;
 mod explain;
@@ -44,6 +46,9 @@ mod members;
 mod migrate;
 mod monitor;
 mod operator;
+mod output;
+mod overview;
+mod progress;
 mod reload;
 mod rtt;
 mod services;
@@ -170,7 +175,7 @@ fn dispatch_subcommand(
     arguments: &[String],
 ) -> Result<(), Exit> {
     let help = || {
-        let subcommands = list(commands);
+        let subcommands = list(&commands.iter().collect::<Vec<_>>());
         format!(
             "Usage: herald {name} <subcommand> [options]\n\n  {about}\n\nSubcommands:\n\n{subcommands}"
         )
@@ -192,11 +197,11 @@ fn dispatch_subcommand(
 }
 
 /// Formats one line for each command, with its name and summary.
-fn list(commands: &[Command]) -> String {
+fn list(commands: &[&Command]) -> String {
     let longest_name = commands.iter().map(|command| command.name.len()).max().unwrap_or(0);
     let width = longest_name.max(MIN_NAME_WIDTH);
     let line = |command: &Command| format!("    {:width$} {}\n", command.name, command.about);
-    commands.iter().map(line).collect()
+    commands.iter().copied().map(line).collect()
 }
 
 /// Prints `text` verbatim. A closed pipe is not an error (`herald members | head -1`).

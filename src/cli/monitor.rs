@@ -10,6 +10,7 @@ use herald_http_client::{HttpClient, encode};
 use super::block_on;
 use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;
+use super::output::FormatFlag;
 use super::text::StreamEscaper;
 
 /// Streams an agent's log until interrupted.
@@ -17,7 +18,9 @@ use super::text::StreamEscaper;
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
-    /// Show the log as JSON.
+    #[command(flatten)]
+    format: FormatFlag,
+    /// Show the log as JSON, as -format=json does.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     log_json: bool,
     /// Minimum log level: trace, debug, info, warn or error. Default info. The agent's own log
@@ -33,7 +36,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
 /// Prints the log until interrupted or until standard output is closed.
 async fn stream_log(client: &HttpClient, options: &Options) -> Result<()> {
-    let json = if options.log_json { "&logjson" } else { "" };
+    let is_json = options.log_json || options.format.is_json();
+    let json = if is_json { "&logjson" } else { "" };
     let level = encode(&options.log_level.to_lowercase());
     let path = format!("/v1/agent/monitor?loglevel={level}{json}");
 
@@ -42,7 +46,7 @@ async fn stream_log(client: &HttpClient, options: &Options) -> Result<()> {
     let mut escaper = StreamEscaper::default();
     let stream = client.stream(&path, |bytes| {
         let mut out = std::io::stdout().lock();
-        let written = if options.log_json {
+        let written = if is_json {
             // JSON output is already escaped.
             out.write_all(bytes)
         } else {

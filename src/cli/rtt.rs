@@ -1,6 +1,7 @@
 //! `herald rtt`: estimates the round-trip time between two nodes.
 
 use anyhow::{Context, Result, bail};
+use serde_json::json;
 
 use herald_api::methods::coordinate::{DatacenterRecord, LocationRecord};
 use herald_http_client::HttpClient;
@@ -9,6 +10,7 @@ use herald_types::Coordinate;
 use super::agent_self::{AgentSelf, Identity};
 use super::connection::ConnectionFlags;
 use super::members::Member;
+use super::output::{FormatFlag, print_json};
 use super::text::escape;
 use super::{block_on, print};
 
@@ -18,6 +20,8 @@ use super::{block_on, print};
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Use the WAN coordinates of servers, which are named like n1.dc1.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,
@@ -51,11 +55,15 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
     let time = locate(first)?.distance(&locate(&second)?);
     let milliseconds = time.as_secs_f64() * 1_000.0;
+    let pool = if options.wan { "WAN" } else { "LAN" };
+    if options.format.is_json() {
+        print_json(&json!({"Nodes": [first, second], "Milliseconds": milliseconds, "Pool": pool}));
+        return Ok(());
+    }
     print(&format!(
-        "Estimated {} <-> {} rtt: {milliseconds:.3} ms (using {} coordinates)\n",
+        "Estimated {} <-> {} rtt: {milliseconds:.3} ms (using {pool} coordinates)\n",
         escape(first),
         escape(&second),
-        if options.wan { "WAN" } else { "LAN" }
     ));
     Ok(())
 }

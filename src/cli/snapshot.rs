@@ -1,11 +1,13 @@
 //! `herald snapshot`: saves, checks and restores backups.
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Read, Write};
+use std::io::{self, Read, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use serde::Serialize;
+use serde_json::json;
 
 use herald_acl::object::{MANAGEMENT_POLICY_ID, Object as _, Token};
 use herald_http_client::HttpClient;
@@ -16,9 +18,10 @@ use herald_store::State;
 use herald_store::archive::{self, ArchiveError, Contents, MAX_STATE_BYTES};
 
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
+use super::output::{FormatFlag, print_json};
 use super::table::{row, table};
-use super::text::escape;
-use super::{Command, block_on, commands, print};
+use super::text::{escape, format_time};
+use super::{Command, block_on, commands, print, progress};
 
 pub(super) const COMMANDS: [Command; 4] = commands! {
     "inspect" => inspect(InspectOptions): "Shows what a snapshot says about itself",
@@ -35,7 +38,6 @@ const MAX_NAMED_TOKENS: usize = 5;
 /// The column at which `inspect` prints its values. It is the same as in Consul, because scripts
 /// extract the values by position.
 const VALUE_COLUMN: usize = 13;
-const BYTES_PER_KB: u64 = 1_000;
 
 /// The file that a command works on.
 #[derive(Debug, clap::Args)]
@@ -67,6 +69,7 @@ impl InputFile {
     }
 
     fn read(&self) -> Result<Contents> {
+        let _progress = progress::spinner("Reading the snapshot");
         archive::read(self.open()?, MAX_STATE_BYTES).context("Error verifying snapshot")
     }
 }
@@ -88,6 +91,7 @@ struct Decoded {
 
 /// Decodes a snapshot that herald or Consul has saved.
 fn decode(contents: &Contents) -> Result<Decoded> {
+    let _progress = progress::spinner("Decoding the snapshot");
     match contents.decode() {
         Ok(state) => Ok(Decoded { state, left_out: LeftOut::default() }),
         // herald has not saved this snapshot, so read it as one of Consul's.
@@ -135,16 +139,17 @@ fn save(options: &SaveOptions) -> Result<()> {
 
     let path = with_query(PATH, &options.read.parameters());
     let saved = private_file::replace_with(target, |file, temporary_path| {
-        let mut progress = Progress::new("Received", None);
         if !options.encrypt_to.is_empty() {
             // The plain text must not reach the disk, and only it can be verified.
             let mut plain = Vec::new();
-            download(&client, &path, &mut plain, &mut progress)?;
+            download(&client, &path, &mut plain)?;
+            let _progress = progress::spinner("Verifying the snapshot");
             encrypt(&options.encrypt_to, file, |out| out.write_all(&plain))?;
             return archive::read(&plain[..], MAX_STATE_BYTES)
                 .context("Error verifying snapshot file");
         }
-        download(&client, &path, file, &mut progress)?;
+        download(&client, &path, file)?;
+        let _progress = progress::spinner("Verifying the snapshot");
         archive::read(File::open(temporary_path)?, MAX_STATE_BYTES)
             .context("Error verifying snapshot file")
     });
@@ -169,15 +174,11 @@ fn is_special_file(path: &Path) -> bool {
 }
 
 /// Writes the response to a request for `path` into `file`.
-fn download(
-    client: &HttpClient,
-    path: &str,
-    file: &mut impl Write,
-    progress: &mut Progress,
-) -> Result<()> {
+fn download(client: &HttpClient, path: &str, file: &mut impl Write) -> Result<()> {
+    let progress = progress::download("Saving the snapshot");
     let mut written: io::Result<()> = Ok(());
     let stream = client.stream(path, |bytes| {
-        progress.add(bytes.len());
+        progress.inc(bytes.len() as u64);
         written = file.write_all(bytes);
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
@@ -206,16 +207,20 @@ fn restore(options: &RestoreOptions) -> Result<()> {
     let own_token = block_on(client.get::<Token>("/v1/acl/token/self"))?.ok();
     warn_about_losses(&options.file, own_token.as_ref());
 
-    let mut progress = Progress::new("Sent", Some(options.file.file.path()?.metadata()?.len()));
+    let total_bytes = options.file.file.path()?.metadata()?.len();
+    let progress = progress::upload("Restoring the snapshot", total_bytes);
+    // The bar outlives the upload, because the leader then still has to apply the snapshot.
+    let sent = progress.clone();
     let chunks = std::iter::from_fn(move || {
         let mut chunk = Vec::new();
         // A read error only ends the upload. The leader then rejects the archive as incomplete.
         let bytes = file.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()?;
-        progress.add(bytes);
+        sent.inc(bytes as u64);
         if chunk.is_empty() { None } else { Some(chunk) }
     });
     let path = with_query(PATH, &options.read.datacenter());
     block_on(client.upload(&path, chunks))?.context("Error restoring snapshot")?;
+    progress.finish_and_clear();
 
     print("Restored snapshot\n");
     eprintln!(
@@ -275,22 +280,43 @@ fn token_notice(state: &State, secret: &str) -> String {
     )
 }
 
-/// Checks the checksums of a snapshot, and shows its ID, size, index, term and version. This works on
-/// Consul's snapshots too, and needs no agent.
+/// Checks the checksums of a snapshot, and shows its ID, size, index, term, version and date, and
+/// counts its records. This works on Consul's snapshots too, and needs no agent.
 #[derive(Debug, clap::Parser)]
 struct InspectOptions {
     #[command(flatten)]
     file: InputFile,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 fn inspect(options: &InspectOptions) -> Result<()> {
-    let meta = options.file.read()?.meta;
+    let contents = options.file.read()?;
+    // The metadata is useful even if the records cannot be decoded, as those of a later release.
+    let counts = match decode(&contents) {
+        Ok(decoded) => Some(Counts::new(&decoded.state)),
+        Err(error) => {
+            eprintln!("The records cannot be counted: {}", escape(&format!("{error:#}")));
+            None
+        }
+    };
+    let meta = contents.meta;
+    let date = date_from_id(&meta.id);
+    if options.format.is_json() {
+        let mut report = json!(meta);
+        report["Date"] = json!(date);
+        report["Counts"] = json!(counts);
+        print_json(&report);
+        return Ok(());
+    }
+
     let mut rows = vec![
         row!["ID", meta.id],
         row!["Size", meta.size],
         row!["Index", meta.index],
         row!["Term", meta.term],
         row!["Version", meta.version],
+        row!["Date", date.as_deref().unwrap_or("unknown")],
     ];
     // Consul's snapshots have neither a release nor a format.
     if !meta.release.is_empty() {
@@ -301,7 +327,16 @@ fn inspect(options: &InspectOptions) -> Result<()> {
         print(&format!("{:VALUE_COLUMN$}{}\n", row[0], escape(&row[1])));
     }
     print("\n");
+    if let Some(counts) = counts {
+        print(&counts.table());
+    }
     Ok(())
+}
+
+/// Returns when a snapshot was saved. Its ID is `TERM-INDEX-TIME`, with Unix milliseconds.
+fn date_from_id(id: &str) -> Option<String> {
+    let milliseconds = id.splitn(3, '-').nth(2)?.parse().ok()?;
+    Some(format_time(milliseconds))
 }
 
 /// Decodes and checks every record of a snapshot, as a restore does, and counts them. This needs no
@@ -310,59 +345,70 @@ fn inspect(options: &InspectOptions) -> Result<()> {
 struct VerifyOptions {
     #[command(flatten)]
     file: InputFile,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 fn verify(options: &VerifyOptions) -> Result<()> {
     let contents = options.file.read()?;
     let Decoded { state, left_out } = decode(&contents).context("Error verifying snapshot")?;
+    let counts = Counts::new(&state);
+    if options.format.is_json() {
+        let losses: Vec<String> = left_out.losses().collect();
+        print_json(&json!({"Index": contents.meta.index, "Counts": counts, "LeftOut": losses}));
+        return Ok(());
+    }
     print(&format!("Verified snapshot at index {}\n\n", contents.meta.index));
-    print(&table(&[
-        row!["Nodes", state.catalog.node_count()],
-        row!["Instances", state.catalog.instance_count()],
-        row!["Keys", state.kv.entries.count()],
-        row!["Sessions", state.sessions.count()],
-        row!["Prepared queries", state.queries.count()],
-        row!["Tokens", state.acl.all(Token::KIND).count()],
-    ]));
+    print(&counts.table());
     print(&left_out_notice(&left_out));
     Ok(())
 }
 
-/// A line on a terminal that counts the bytes of a transfer. Dropping it erases the line.
-struct Progress {
-    verb: &'static str,
-    /// The size of the whole transfer, if it is known in advance.
-    total_bytes: Option<u64>,
-    /// The bytes transferred so far.
-    bytes: u64,
-    is_shown: bool,
+/// The number of records of each kind in a snapshot.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Counts {
+    nodes: usize,
+    instances: u64,
+    keys: usize,
+    sessions: usize,
+    prepared_queries: usize,
+    tokens: usize,
 }
 
-impl Progress {
-    fn new(verb: &'static str, total_bytes: Option<u64>) -> Self {
-        Self { verb, total_bytes, bytes: 0, is_shown: io::stderr().is_terminal() }
+impl Counts {
+    fn new(state: &State) -> Self {
+        Self {
+            nodes: state.catalog.node_count(),
+            instances: state.catalog.instance_count(),
+            keys: state.kv.entries.count(),
+            sessions: state.sessions.count(),
+            prepared_queries: state.queries.count(),
+            tokens: state.acl.all(Token::KIND).count(),
+        }
     }
 
-    fn add(&mut self, bytes: usize) {
-        self.bytes += bytes as u64;
-        if !self.is_shown {
-            return;
-        }
-        let done_kb = self.bytes.div_ceil(BYTES_PER_KB);
-        if let Some(total) = self.total_bytes {
-            let total_kb = total.div_ceil(BYTES_PER_KB);
-            eprint!("\r{} {done_kb} of {total_kb} kB", self.verb);
-        } else {
-            eprint!("\r{} {done_kb} kB", self.verb);
-        }
+    fn table(&self) -> String {
+        table(&[
+            row!["Nodes", self.nodes],
+            row!["Instances", self.instances],
+            row!["Keys", self.keys],
+            row!["Sessions", self.sessions],
+            row!["Prepared queries", self.prepared_queries],
+            row!["Tokens", self.tokens],
+        ])
     }
 }
 
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if self.is_shown {
-            // Move to the start of the line, and erase to its end.
-            eprint!("\r\x1b[K");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn date_is_read_from_the_id_if_it_has_one() {
+        assert_eq!(date_from_id("2-17-61999").as_deref(), Some("1970-01-01T00:01:01Z"));
+        for id in ["", "2-17", "2-17-now"] {
+            assert_eq!(date_from_id(id), None, "{id}");
         }
     }
 }

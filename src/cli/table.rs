@@ -1,9 +1,11 @@
 //! Text tables, with two spaces between columns and no trailing whitespace.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
 
+use super::colour::Palette;
 use super::text::escape;
+
+const COLUMN_GAP: usize = 2;
 
 /// Builds a row from cells that implement `Display`.
 macro_rules! row {
@@ -14,6 +16,15 @@ pub(super) use row;
 /// Renders rows, each ending in a newline. Cells are escaped, so that they cannot break lines or
 /// shift columns.
 pub(super) fn table<R: AsRef<[String]>>(rows: &[R]) -> String {
+    render(rows, &[], Palette::Plain)
+}
+
+/// Like [`table`], but on a terminal the words for health in `health_columns` have colours.
+pub(super) fn health_table(rows: &[Vec<String>], health_columns: &[usize]) -> String {
+    render(rows, health_columns, Palette::for_stdout())
+}
+
+fn render<R: AsRef<[String]>>(rows: &[R], health_columns: &[usize], palette: Palette) -> String {
     let escaped_rows: Vec<Vec<Cow<'_, str>>> =
         rows.iter().map(|row| row.as_ref().iter().map(|cell| escape(cell)).collect()).collect();
     let widths = column_widths(&escaped_rows);
@@ -21,8 +32,15 @@ pub(super) fn table<R: AsRef<[String]>>(rows: &[R]) -> String {
     let mut text = String::new();
     for row in &escaped_rows {
         let mut line = String::new();
-        for (cell, width) in row.iter().zip(&widths) {
-            write!(line, "{cell:width$}  ").expect("writing to a string does not fail");
+        for (column, cell) in row.iter().enumerate() {
+            if health_columns.contains(&column) {
+                line.push_str(&palette.paint(cell, cell));
+            } else {
+                line.push_str(cell);
+            }
+            // Measure the cell without its colour, which takes no space.
+            let padding = widths[column] - cell.chars().count();
+            line.extend(std::iter::repeat_n(' ', padding + COLUMN_GAP));
         }
         text.push_str(line.trim_end());
         text.push('\n');
@@ -36,7 +54,6 @@ fn column_widths(rows: &[Vec<Cow<'_, str>>]) -> Vec<usize> {
     let mut widths = vec![0_usize; columns];
     for row in rows {
         for (cell, width) in row.iter().zip(&mut widths) {
-            // Count characters rather than bytes, as the formatter's padding does.
             *width = cell.chars().count().max(*width);
         }
     }
@@ -57,5 +74,14 @@ mod tests {
     fn control_characters_in_cells_are_escaped() {
         let rows = [row!["Node", "DC"], row!["a\u{1b}[2J\nb", "dc1"]];
         assert_eq!(table(&rows), "Node           DC\na\\u{1b}[2J\\nb  dc1\n");
+    }
+
+    #[test]
+    fn only_health_columns_have_colour_and_they_stay_aligned() {
+        let rows = [row!["down", "down", "a"], row!["web", "\u{1b}[31m", "b"]];
+        assert_eq!(
+            render(&rows, &[1], Palette::Coloured),
+            "down  \u{1b}[31mdown\u{1b}[0m        a\nweb   \\u{1b}[31m  b\n"
+        );
     }
 }

@@ -11,13 +11,6 @@ use serde_json::Value;
 use herald_runtime::log::is_terminal_control;
 use herald_wire::json;
 
-/// A command's output format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Format {
-    Text,
-    Json,
-}
-
 /// Drops the fractional seconds from an RFC 3339 time in UTC.
 pub(super) fn truncate_to_seconds(time: &str) -> String {
     match time.split_once('.') {
@@ -34,6 +27,11 @@ pub(super) fn format_time(milliseconds: u64) -> String {
 /// Formats a start time, or `unknown` if there is none.
 pub(super) fn format_since(time: Option<&str>) -> String {
     time.map_or_else(|| "unknown".to_owned(), truncate_to_seconds)
+}
+
+/// Marks a `list` from which `omitted` items have been cut.
+pub(super) fn with_omitted(list: String, omitted: u64) -> String {
+    if omitted == 0 { list } else { format!("{list} and {omitted} more") }
 }
 
 /// Returns the items of a JSON list, or none if `value` is not a list.

@@ -6,6 +6,7 @@ use herald_agent::{REVISION, build_date};
 use herald_types::CONSUL_VERSION;
 
 use super::exit::Exit;
+use super::output::{FormatFlag, print_json};
 use super::{VERSION, environment, flags, print};
 
 /// Prints the version.
@@ -14,30 +15,22 @@ use super::{VERSION, environment, flags, print};
 /// reports. In JSON, `Version` is always that version, and `HeraldVersion` is herald's own.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
-    /// Output format: `pretty` or `json`.
-    #[arg(long, value_name = "format", default_value = "pretty")]
-    format: Format,
-}
-
-/// The output formats, under Consul's names.
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Format {
-    // Other commands of herald call it `text`.
-    #[value(alias = "text")]
-    Pretty,
-    Json,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("version", arguments)?;
-    let text = match options.format {
-        Format::Json => format!("{:#}\n", as_json()),
-        Format::Pretty if environment::is_started_as_consul() => format!(
+    if options.format.is_json() {
+        print_json(&as_json());
+        return Ok(());
+    }
+    let text = if environment::is_started_as_consul() {
+        format!(
             "Consul v{CONSUL_VERSION}\nThis is herald v{VERSION}, started through a link named consul\n"
-        ),
-        Format::Pretty => {
-            format!("herald v{VERSION}\nReports itself to clients as Consul v{CONSUL_VERSION}\n")
-        }
+        )
+    } else {
+        format!("herald v{VERSION}\nReports itself to clients as Consul v{CONSUL_VERSION}\n")
     };
     print(&text);
     Ok(())

@@ -752,10 +752,8 @@ Node  ID     Check  Since                 Output
 a     web-1  http   TIME
 b     web-2  http   TIME
 
-Client              Status   Records  Bytes  TC  Left out
-UDP without EDNS    NOERROR  1        55     no  nothing
-UDP with EDNS 1232  NOERROR  1        66     no  nothing
-TCP                 NOERROR  1        66     no  nothing
+Client       Status   Records  Bytes     TC  Left out
+UDP and TCP  NOERROR  1        55 or 66  no  nothing
 
 Answer (UDP with EDNS 1232):
 v1.web.service.consul.\t5\tIN\tA\t10.0.0.2
@@ -765,10 +763,8 @@ v1.web.service.consul.\t5\tIN\tA\t10.0.0.2
     let Finished { code, out, .. } = run_explain(&agent, &["v3.web.service.consul", "SRV"]).await;
     assert_eq!(code, 0);
     let expected = "
-Client              Status    Records  Bytes  TC  Left out
-UDP without EDNS    NXDOMAIN  0        89     no  nothing
-UDP with EDNS 1232  NXDOMAIN  0        100    no  nothing
-TCP                 NXDOMAIN  0        100    no  nothing
+Client       Status    Records  Bytes      TC  Left out
+UDP and TCP  NXDOMAIN  0        89 or 100  no  nothing
 
 Authority (UDP with EDNS 1232):
 service.consul.\t\t0\tIN\tSOA\tns.consul. hostmaster.consul. TIME 3600 600 86400 0
@@ -790,7 +786,10 @@ async fn explain_command_prints_json_and_errors() {
     for (arguments, expected) in [
         (&[][..], "A name is required, for example: herald explain web.service.consul SRV\n"),
         (&["a", "A", "B"], "Expected a name and an optional type, got 3 arguments\n"),
-        (&["-format=xml", "a"], "-format \"xml\" must be text or json\n"),
+        (
+            &["-format=xml", "a"],
+            "invalid value \"xml\" for flag -format: expected one of text, json\n",
+        ),
         (
             &["a..b"],
             "Error explaining: Unexpected response code: 400 (query parameter name \"a..b\" has a \

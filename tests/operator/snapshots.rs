@@ -22,7 +22,13 @@ async fn save_one_key(agent: &Server, path: &str) {
     assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
 
     let inspected = succeeds(agent, &format!("snapshot inspect {path}")).await;
-    assert!(inspected.contains("\nVersion      1\n"));
+    assert!(inspected.contains("\nVersion      1\nDate         20"), "{inspected}");
+    assert!(inspected.contains("Keys              1\n"), "{inspected}");
+    for command in ["inspect", "verify"] {
+        let printed = succeeds(agent, &format!("snapshot {command} -format=json {path}")).await;
+        let report: serde_json::Value = serde_json::from_str(&printed).unwrap();
+        assert_eq!(report["Counts"]["Keys"], 1, "{command}");
+    }
     let verified = succeeds(agent, &format!("snapshot verify {path}")).await;
     assert!(verified.contains("Keys              1\n"));
 }

@@ -277,6 +277,11 @@ async fn without_acls_the_api_neither_changes_keys_nor_gives_out_the_ca() {
     let server = &cluster.servers[0];
     // This returns once the state has the keys.
     assert_eq!(manage(server, "join-secret list").await.code, 0);
+    let digest = regex::Regex::new(r"[\w+/]{32}").unwrap();
+    for line in ["join-secret list -format=json", "join-secret list -nodes -format=json"] {
+        let listed = manage(server, line).await.out;
+        assert!(listed.starts_with('[') && !digest.is_match(&listed), "{listed}");
+    }
 
     let key = herald(&["keygen"]).await.out;
     let installed = server

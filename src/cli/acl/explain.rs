@@ -13,9 +13,10 @@ use herald_api::methods::acl::Suggestion;
 use herald_http_client::{HttpClient, Method, encode};
 
 use super::client::AclFlags;
-use super::format::FormatFlag;
+use super::format::print_as;
 use super::kind::{TOKEN, decode};
 use crate::cli::exit::Exit;
+use crate::cli::output::FormatFlag;
 use crate::cli::table::{row, table};
 use crate::cli::text::{escape, items};
 use crate::cli::{block_on, print};
@@ -45,7 +46,7 @@ pub(super) fn explain(options: &ExplainOptions) -> Result<(), Exit> {
     let response = client.get("explain").context("Error explaining")?;
     let decision: Decision = decode(&response).context("Error explaining")?;
 
-    options.format.print(&response, || Ok(describe_decision(&decision)))?;
+    print_as(options.format, &response, || Ok(describe_decision(&decision)))?;
     if decision.is_allowed { Ok(()) } else { Err(Exit::Code(EXIT_DENIED)) }
 }
 
@@ -172,7 +173,7 @@ pub(super) fn suggest(options: &SuggestOptions) -> Result<()> {
 
     let describe = if selected_id.is_some() { rules } else { rules_with_heading };
     let pretty = findings.iter().map(describe).join("\n\n");
-    options.format.print(&Value::Array(json_findings), || Ok(pretty))
+    print_as(options.format, &Value::Array(json_findings), || Ok(pretty))
 }
 
 /// Returns the rules that one token has used without having them.

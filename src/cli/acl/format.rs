@@ -9,21 +9,8 @@ use herald_hooks::watch::to_pretty_json;
 use super::kind::Kind;
 use super::layout::{INDENT, Layout, Line};
 use crate::cli::data::print_line;
+use crate::cli::output::FormatFlag;
 use crate::cli::text::items;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
-    Pretty,
-    Json,
-}
-
-/// The flag that selects the output format.
-#[derive(Debug, clap::Args)]
-pub(super) struct FormatFlag {
-    /// Output format: `pretty` or `json`.
-    #[arg(long, value_name = "format", default_value = "pretty")]
-    format: Format,
-}
 
 /// The flags of the commands that print objects.
 #[derive(Debug, clap::Args)]
@@ -35,32 +22,27 @@ pub(super) struct OutputFlags {
     meta: bool,
 }
 
-impl FormatFlag {
-    /// Prints `value` with `-format=json`, and otherwise the text that `pretty` returns. Adds a
-    /// newline, unless there is nothing to print.
-    pub(super) fn print(
-        &self,
-        value: &Value,
-        pretty: impl FnOnce() -> Result<String>,
-    ) -> Result<()> {
-        let text = match self.format {
-            Format::Pretty => pretty()?,
-            Format::Json => to_pretty_json(value)?,
-        };
-        if text.is_empty() {
-            return Ok(());
-        }
-        print_line(text.as_bytes())
+/// Prints `value` with `-format=json`, indented as Consul does, and otherwise the text that `pretty`
+/// returns. Adds a newline, unless there is nothing to print.
+pub(super) fn print_as(
+    format: FormatFlag,
+    value: &Value,
+    pretty: impl FnOnce() -> Result<String>,
+) -> Result<()> {
+    let text = if format.is_json() { to_pretty_json(value)? } else { pretty()? };
+    if text.is_empty() {
+        return Ok(());
     }
+    print_line(text.as_bytes())
 }
 
 impl OutputFlags {
     pub(super) fn print(&self, kind: &Kind, object: &Value) -> Result<()> {
-        self.format.print(object, || Ok(self.describe(&kind.layout(object)?)))
+        print_as(self.format, object, || Ok(self.describe(&kind.layout(object)?)))
     }
 
     pub(super) fn print_list(&self, kind: &Kind, list: &Value) -> Result<()> {
-        self.format.print(list, || self.describe_list(kind, items(list)))
+        print_as(self.format, list, || self.describe_list(kind, items(list)))
     }
 
     /// Formats one object with all its fields.

@@ -23,7 +23,7 @@ pub(in crate::cli) struct LoginOptions {
     #[arg(long, value_name = "name")]
     method: Option<String>,
     /// Type of the auth method. Only `jwt` is supported.
-    #[arg(long = "type", value_name = "type", value_parser = ["jwt"])]
+    #[arg(long = "type", value_name = "type", value_parser = ["jwt"], hide = true)]
     method_type: Option<String>,
     /// File that contains the JWT; required.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]

@@ -10,9 +10,10 @@ use herald_acl::response::TemplateDescription;
 use herald_http_client::{Method, encode};
 
 use super::client::AclFlags;
-use super::format::{FormatFlag, OutputFlags};
+use super::format::{OutputFlags, print_as};
 use super::grants::variables;
 use super::kind::{POLICY, decode};
+use crate::cli::output::FormatFlag;
 use crate::cli::text::escape;
 use crate::cli::{Command, commands};
 
@@ -37,7 +38,7 @@ fn list(options: &ListOptions) -> Result<()> {
     let client = options.acl.client()?;
     let templates =
         client.get("templated-policies").context("Failed to retrieve the templated policy list")?;
-    options.format.print(&templates, || {
+    print_as(options.format, &templates, || {
         let by_name: BTreeMap<String, TemplateDescription> = decode(&templates)?;
         Ok(by_name.values().map(|template| escape(&template.name)).join("\n"))
     })
@@ -60,7 +61,7 @@ fn read(options: &ReadOptions) -> Result<()> {
     let path = format!("templated-policy/name/{}", encode(name));
     let client = options.acl.client()?;
     let template = client.get(&path).context("Error reading the templated policy")?;
-    options.format.print(&template, || Ok(describe(&decode::<TemplateDescription>(&template)?)))
+    print_as(options.format, &template, || Ok(describe(&decode::<TemplateDescription>(&template)?)))
 }
 
 fn describe(template: &TemplateDescription) -> String {

@@ -8,7 +8,7 @@ use herald_http_client::{Method, encode};
 
 use super::client::AclFlags;
 use super::fields::{NoFlag, load_secret, set};
-use super::format::OutputFlags;
+use super::format::{OutputFlags, print_as};
 use super::grants::{self, GrantFlags, GrantList};
 use super::kind::{Kind, TOKEN, decode};
 use super::layout::Layout;
@@ -21,7 +21,7 @@ pub(super) struct ByAccessor {
     #[arg(long, value_name = "id")]
     accessor_id: Option<String>,
     /// Deprecated name of -accessor-id.
-    #[arg(long, value_name = "id")]
+    #[arg(long, value_name = "id", hide = true)]
     id: Option<String>,
 }
 
@@ -140,16 +140,16 @@ pub(super) struct Token {
     #[arg(long, value_name = "name")]
     append_templated_policy: Vec<String>,
     /// Deprecated: makes -policy-id and -policy-name add to the token's policies.
-    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    #[arg(long, num_args = 0..=1, default_value_t = false, hide = true)]
     merge_policies: bool,
     /// Deprecated: makes -role-id and -role-name add to the token's roles.
-    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    #[arg(long, num_args = 0..=1, default_value_t = false, hide = true)]
     merge_roles: bool,
     /// Deprecated: makes -service-identity add to the token's service identities.
-    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    #[arg(long, num_args = 0..=1, default_value_t = false, hide = true)]
     merge_service_identities: bool,
     /// Deprecated: makes -node-identity add to the token's node identities.
-    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    #[arg(long, num_args = 0..=1, default_value_t = false, hide = true)]
     merge_node_identities: bool,
 }
 
@@ -234,7 +234,7 @@ pub(super) fn read(options: &ReadOptions) -> Result<()> {
         .with_parameters(vec!["expanded=true".to_owned()])
         .get(&path)
         .context("Error reading the token")?;
-    options.output.format.print(&response, || {
+    print_as(options.output.format, &response, || {
         let expanded: ExpandedToken = decode(&response)?;
         Ok(describe_expanded(&options.output, &expanded))
     })

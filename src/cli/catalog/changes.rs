@@ -14,7 +14,9 @@ use herald_runtime::retry::{Backoff, Retry};
 use herald_types::Status;
 
 use crate::cli::block_on;
+use crate::cli::colour::Palette;
 use crate::cli::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
+use crate::cli::output::FormatFlag;
 use crate::cli::text::escape;
 
 /// The wait of each query, which is below the client's timeout.
@@ -29,10 +31,12 @@ pub(super) struct ChangesOptions {
     connection: ConnectionFlags,
     #[command(flatten)]
     read: ReadFlags,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Only instances that match this filter expression, as for `/v1/health/service`.
     #[arg(long, value_name = "expression")]
     filter: Option<String>,
-    /// Print one JSON object for each change, with the whole instance.
+    /// Print one JSON object for each change, with the whole instance, as -format=json does.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     json: bool,
 }
@@ -101,6 +105,7 @@ pub(super) fn changes(options: &ChangesOptions) -> Result<()> {
 
 async fn follow(client: &HttpClient, options: &ChangesOptions) -> Result<()> {
     let mut instances = Instances::default();
+    let palette = Palette::for_stdout();
     let mut retry = Retry::new(BACKOFF);
     // A first failure is most likely a wrong flag, which no retry cures.
     let mut result = Ok(query(client, options, 0).await.context("Error reading the changes")?);
@@ -109,10 +114,10 @@ async fn follow(client: &HttpClient, options: &ChangesOptions) -> Result<()> {
             Ok((response, index)) => {
                 retry.reset();
                 for event in instances.apply(response)? {
-                    let line = if options.json {
+                    let line = if options.json || options.format.is_json() {
                         serde_json::to_string(&event)?
                     } else {
-                        event.describe()?
+                        event.describe(palette)?
                     };
                     // Whoever has read the output is gone, as with `| head`.
                     if writeln!(io::stdout(), "{line}").is_err() {
@@ -181,7 +186,7 @@ impl Instances {
 }
 
 impl Event {
-    fn describe(&self) -> Result<String> {
+    fn describe(&self, palette: Palette) -> Result<String> {
         let Row { node, service, checks } = Row::deserialize(&self.instance)?;
         let line = format!("{:<7} {} {} on {}", self.kind, service.name, service.id, node.name);
         if self.kind == "removed" {
@@ -189,8 +194,9 @@ impl Event {
         }
         let address = if service.address.is_empty() { node.address } else { service.address };
         let statuses = checks.iter().filter_map(|check| check.status.parse::<Status>().ok());
-        let status = statuses.max().unwrap_or(Status::Passing);
-        Ok(escape(&format!("{line}: {address} port {}, {status}", service.port)).to_string())
+        let status = statuses.max().unwrap_or(Status::Passing).as_str();
+        let instance = format!("{line}: {address} port {}", service.port);
+        Ok(format!("{}, {}", escape(&instance), palette.paint(status, status)))
     }
 }
 
@@ -210,7 +216,7 @@ mod tests {
 
     fn lines(instances: &mut Instances, response: Value) -> Vec<String> {
         let events = instances.apply(serde_json::from_value(response).unwrap()).unwrap();
-        events.iter().map(|event| event.describe().unwrap()).collect()
+        events.iter().map(|event| event.describe(Palette::Plain).unwrap()).collect()
     }
 
     #[test]

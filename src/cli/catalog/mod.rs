@@ -6,13 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
 use itertools::Itertools;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use herald_http_client::{Method, encode};
 
 use self::changes::{ChangesOptions, changes};
 use super::acl::report_missing_permission;
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
+use super::output::{FormatFlag, print_json};
 use super::table::{row, table};
 use super::text::{escape, format_pairs};
 use super::{Command, block_on, commands, print};
@@ -35,12 +37,18 @@ const SHORT_ID_CHARS: usize = 8;
 struct DatacentersOptions {
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 fn datacenters(options: &DatacentersOptions) -> Result<()> {
     let client = options.connection.client()?;
     let names: Vec<String> =
         block_on(client.get("/v1/catalog/datacenters"))?.context("Error listing datacenters")?;
+    if options.format.is_json() {
+        print_json(&json!(names));
+        return Ok(());
+    }
     print_lines(names);
     Ok(())
 }
@@ -52,6 +60,8 @@ struct NodesOptions {
     connection: ConnectionFlags,
     #[command(flatten)]
     read: ReadFlags,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Show full IDs, tagged addresses and metadata.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     detailed: bool,
@@ -70,7 +80,7 @@ struct NodesOptions {
 }
 
 /// A node as returned by `catalog/nodes`, `catalog/service` and `health/service`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Node {
     #[serde(rename = "ID")]
@@ -95,8 +105,10 @@ fn nodes(options: &NodesOptions) -> Result<()> {
         None => "/v1/catalog/nodes".to_owned(),
     };
 
-    let nodes: Vec<Node> =
+    let listed: Vec<Node> =
         block_on(client.get(&with_query(&path, &parameters)))?.context("Error listing nodes")?;
+    // With `-service`, the response repeats a node for each of its instances. List it once.
+    let nodes = listed.into_iter().unique_by(|node| node.name.clone()).collect_vec();
     if nodes.is_empty() {
         // Like Consul, report this on standard error but exit with 0.
         eprintln!("No nodes match the given query - try expanding your search.");
@@ -105,9 +117,13 @@ fn nodes(options: &NodesOptions) -> Result<()> {
             permissions.push("service:read");
         }
         report_missing_permission(&client, &permissions);
-        return Ok(());
     }
-    print(&table(&options.rows(nodes)));
+
+    if options.format.is_json() {
+        print_json(&json!(nodes));
+    } else if !nodes.is_empty() {
+        print(&table(&options.rows(nodes)));
+    }
     Ok(())
 }
 
@@ -121,8 +137,7 @@ impl NodesOptions {
         let id_chars = if self.detailed { FULL_ID_CHARS } else { SHORT_ID_CHARS };
 
         let mut rows = vec![header];
-        // With `-service`, the response repeats a node for each of its instances. List it once.
-        for node in nodes.into_iter().unique_by(|node| node.name.clone()) {
+        for node in nodes {
             let id: String = node.id.chars().take(id_chars).collect();
             let mut row = row![node.name, id, node.address, node.datacenter];
             if self.detailed {
@@ -186,6 +201,8 @@ struct ServicesOptions {
     connection: ConnectionFlags,
     #[command(flatten)]
     read: ReadFlags,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Only instances that match this filter expression; requires -node.
     #[arg(long, value_name = "expression")]
     filter: Option<String>,
@@ -240,9 +257,12 @@ fn services(options: &ServicesOptions) -> Result<()> {
             permissions.push("node:read");
         }
         report_missing_permission(&client, &permissions);
-        return Ok(());
     }
 
+    if options.format.is_json() {
+        print_json(&json!(services));
+        return Ok(());
+    }
     if !options.tags {
         print_lines(services.into_keys());
         return Ok(());

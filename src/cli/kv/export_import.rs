@@ -8,8 +8,8 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 use herald_client::kv::Condition;
 
 use super::shared::{KvFlags, READ_FAILED, decode_base64, key_argument};
-use crate::cli::block_on;
 use crate::cli::data::{load_data, print_line};
+use crate::cli::{block_on, progress};
 
 /// One key of an export.
 #[derive(Serialize, Deserialize)]
@@ -82,12 +82,14 @@ impl ImportOptions {
         }
 
         let client = self.store.client()?;
+        let progress = progress::items("Importing keys", entries.len());
         for ImportEntry { key, flags, value } in entries {
             client
                 .put(&key, &value, flags, Condition::Always)
                 .await
                 .with_context(|| write_error(&key))?;
-            print_line(format!("Imported: {key}").as_bytes())?;
+            progress.inc(1);
+            progress.suspend(|| print_line(format!("Imported: {key}").as_bytes()))?;
         }
         Ok(())
     }

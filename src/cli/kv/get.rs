@@ -2,23 +2,27 @@
 
 use anyhow::{Context, Result, ensure};
 use data_encoding::BASE64;
+use serde_json::{Value, json};
 
 use herald_client::kv::Entry;
 
 use super::shared::{KvFlags, MISSING_KEY, READ_FAILED, key_argument};
 use crate::cli::block_on;
 use crate::cli::data::print_line;
+use crate::cli::output::{FormatFlag, format_json};
 
 /// The column at which `-detailed` prints the value of each field.
 const VALUE_COLUMN: usize = 17;
 
 /// Prints the value of a key, and fails if it does not exist. With -recurse or -keys it lists all
-/// keys that start with a prefix.
+/// keys that start with a prefix. In JSON, values are always in base64.
 #[derive(Debug, clap::Parser)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
     #[command(flatten)]
     store: KvFlags,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Show values in base64.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     base64: bool,
@@ -51,6 +55,9 @@ impl Options {
 
         if self.keys {
             let names = client.keys(key, &self.separator, None).await.context(READ_FAILED)?.content;
+            if self.format.is_json() {
+                return print_line(format_json(&json!(names)).as_bytes());
+            }
             for name in names {
                 print_line(name.as_bytes())?;
             }
@@ -63,6 +70,11 @@ impl Options {
             let entry = client.get(key, None).await.context(READ_FAILED)?.content;
             vec![entry.with_context(|| format!("Error! No key exists at: {key}"))?]
         };
+        if self.format.is_json() {
+            let listed: Value = entries.iter().map(entry_json).collect();
+            let shown = if self.recurse { &listed } else { &listed[0] };
+            return print_line(format_json(shown).as_bytes());
+        }
         for (position, entry) in entries.into_iter().enumerate() {
             // With `-detailed`, a blank line separates the entries.
             if self.detailed && position > 0 {
@@ -88,6 +100,18 @@ impl Options {
         // The result is bytes rather than a string, because a value need not be UTF-8.
         [label.into_bytes(), value].concat()
     }
+}
+
+fn entry_json(entry: &Entry) -> Value {
+    json!({
+        "CreateIndex": entry.create_index,
+        "Flags": entry.flags,
+        "Key": entry.key,
+        "LockIndex": entry.lock_index,
+        "ModifyIndex": entry.modify_index,
+        "Session": entry.session,
+        "Value": BASE64.encode(&entry.value),
+    })
 }
 
 /// Formats an entry's metadata fields, ending with the label for its value.

@@ -7,6 +7,7 @@ use herald_import::{AgentFiles, Directory, ImportError, Takeover};
 use herald_operator::doctor::{Finding, Status};
 
 use crate::cli::agent_self::Settings;
+use crate::cli::progress;
 
 const CHECK: &str = "data directory";
 const RUN_THERE_FIX: &str =
@@ -34,6 +35,7 @@ pub(super) fn rehearse(settings: &Settings) -> Result<Takeover, Finding> {
         Err(error) => return Err(not_examined(&describe(&error))),
     }
 
+    let _progress = progress::spinner("Reading the data directory");
     directory.rehearse(settings.is_server).map_err(|error| {
         let text = format!("herald would not start: {}", describe(&error));
         Status::Failure.finding(CHECK, text, "")

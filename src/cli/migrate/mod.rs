@@ -31,8 +31,8 @@ use super::agent_self::{AgentSelf, Settings};
 use super::connection::ConnectionFlags;
 use super::exit::Exit;
 use super::members::Member;
-use super::text::Format;
-use super::{Command, block_on, commands, doctor, validate};
+use super::output::FormatFlag;
+use super::{Command, block_on, commands, doctor, progress, validate};
 
 pub(super) const COMMANDS: [Command; 1] = commands! {
     "check" => check(Options): "Says what would work, what would be lost, and what to change",
@@ -53,9 +53,8 @@ const MAX_NAMES: usize = 5;
 struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
-    /// Output format: `text` or `json`.
-    #[arg(long, value_name = "format", default_value = "text")]
-    format: Format,
+    #[command(flatten)]
+    format: FormatFlag,
     /// The agent's configuration files and directories.
     #[arg(value_hint = clap::ValueHint::AnyPath)]
     files: Vec<PathBuf>,
@@ -140,7 +139,9 @@ fn list_auth_methods(
 fn fetch_state(client: &HttpClient) -> Result<Imported> {
     // The archive has every secret, so it stays in memory.
     let mut bytes = Vec::new();
+    let progress = progress::download("Reading a snapshot of Consul");
     let download = client.stream("/v1/snapshot", |chunk| {
+        progress.inc(chunk.len() as u64);
         bytes.extend_from_slice(chunk);
         ControlFlow::Continue(())
     });

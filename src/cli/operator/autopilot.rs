@@ -13,8 +13,9 @@ use herald_wire::json::duration_or_zero;
 
 use super::target::Target;
 use crate::cli::flags::{parse_bool, parse_duration};
-use crate::cli::table::{row, table};
-use crate::cli::text::{Format, escape};
+use crate::cli::output::{FormatFlag, print_json};
+use crate::cli::table::{health_table, row, table};
+use crate::cli::text::escape;
 use crate::cli::{Command, commands, print};
 
 pub(super) const COMMANDS: [Command; 3] = commands! {
@@ -23,6 +24,8 @@ pub(super) const COMMANDS: [Command; 3] = commands! {
     "state" => state(StateOptions): "Shows the health of each server",
 };
 
+/// Position of the column `Healthy` in the table of servers.
+const HEALTHY_COLUMN: usize = 3;
 const CONFIGURATION_PATH: &str = "autopilot/configuration";
 const STATE_FAILED: &str = "Error querying Autopilot state";
 
@@ -31,9 +34,15 @@ const STATE_FAILED: &str = "Error querying Autopilot state";
 struct GetOptions {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 fn get_config(options: &GetOptions) -> Result<()> {
+    if options.format.is_json() {
+        print_json(&fetch_settings::<Value>(&options.target)?);
+        return Ok(());
+    }
     let settings: AutopilotConfig = fetch_settings(&options.target)?;
     let threshold = duration_or_zero(&settings.last_contact_threshold).unwrap_or_default();
     let stabilization_time = duration_or_zero(&settings.stabilization_time).unwrap_or_default();
@@ -79,13 +88,13 @@ struct SetOptions {
     #[arg(long, value_name = "time", value_parser = parse_duration)]
     server_stabilization_time: Option<Duration>,
     /// A setting of Consul Enterprise, which is stored but has no effect.
-    #[arg(long, value_name = "key")]
+    #[arg(long, value_name = "key", hide = true)]
     redundancy_zone_tag: Option<String>,
     /// A setting of Consul Enterprise, which is stored but has no effect.
-    #[arg(long, value_name = "bool", value_parser = parse_bool_setting)]
+    #[arg(long, value_name = "bool", value_parser = parse_bool_setting, hide = true)]
     disable_upgrade_migration: Option<bool>,
     /// A setting of Consul Enterprise, which is stored but has no effect.
-    #[arg(long, value_name = "key")]
+    #[arg(long, value_name = "key", hide = true)]
     upgrade_version_tag: Option<String>,
 }
 
@@ -152,15 +161,14 @@ fn set_config(options: &SetOptions) -> Result<()> {
 struct StateOptions {
     #[command(flatten)]
     target: Target,
-    /// Output format: `text` or `json`.
-    #[arg(long, value_name = "format", default_value = "text")]
-    format: Format,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 fn state(options: &StateOptions) -> Result<()> {
     let body: Value = options.target.get("autopilot/state").context(STATE_FAILED)?;
-    if options.format == Format::Json {
-        print(&format!("{body:#}\n"));
+    if options.format.is_json() {
+        print_json(&body);
         return Ok(());
     }
 
@@ -200,5 +208,5 @@ fn servers_table(state: &AutopilotState) -> String {
         "Problem"
     ];
     rows.insert(0, header);
-    table(&rows)
+    health_table(&rows, &[HEALTHY_COLUMN])
 }

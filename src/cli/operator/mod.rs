@@ -6,7 +6,7 @@ mod target;
 pub(super) mod upgrade;
 
 use anyhow::{Context, Result, bail};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use herald_api::methods::operator::{AutopilotState, TransferResponse, UsageResponse};
 use herald_api::methods::status::{RaftServer, RaftServers};
@@ -15,7 +15,8 @@ use herald_http_client::Method;
 use self::target::Target;
 use super::connection::parameter;
 use super::members::Member;
-use super::table::{row, table};
+use super::output::{FormatFlag, print_json};
+use super::table::{health_table, row, table};
 use super::{Command, block_on, commands, print};
 
 // An entry is either `"name" => [its subcommands, "heading of its help"]: "summary"` or
@@ -40,12 +41,17 @@ const RAFT: [Command; 4] = commands! {
     "transfer-leader" => transfer_leader(TransferOptions): "Makes another server the leader",
 };
 
+/// Position of the column `State` in the table of peers.
+const STATE_COLUMN: usize = 3;
+
 /// Lists the cluster's servers: which is the leader, which are dead, which vote, and how far each is
 /// behind.
 #[derive(Debug, clap::Parser)]
 struct ListOptions {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 /// Removes a dead server from the Raft configuration. To remove a live one, run `herald leave` there.
@@ -85,8 +91,30 @@ fn list_peers(options: &ListOptions) -> Result<()> {
     let has_leader = configuration.servers.iter().any(|server| server.is_leader);
     let autopilot: Option<AutopilotState> =
         if has_leader { target.get("autopilot/state").ok() } else { None };
-    print(&table(&rows(configuration, &members, autopilot.as_ref())));
+    if options.format.is_json() {
+        let peers = configuration
+            .servers
+            .iter()
+            .map(|server| peer_json(server, &members, autopilot.as_ref()));
+        print_json(&peers.collect::<Value>());
+    } else {
+        print(&health_table(&rows(configuration, &members, autopilot.as_ref()), &[STATE_COLUMN]));
+    }
     Ok(())
+}
+
+fn peer_json(server: &RaftServer, members: &[Member], autopilot: Option<&AutopilotState>) -> Value {
+    let health = autopilot.and_then(|autopilot| autopilot.servers.get(&server.id));
+    json!({
+        "Node": server.node,
+        "ID": server.id,
+        "Address": server.address,
+        "State": state(server, members),
+        "Voter": server.is_voter,
+        "RaftProtocol": server.protocol_version,
+        "CommitIndex": health.map(|health| health.last_index),
+        "TrailsLeaderBy": health.and_then(|health| health.lag),
+    })
 }
 
 /// Returns a server's state according to Raft and gossip. Live servers are `leader` or `follower`,
@@ -198,6 +226,8 @@ fn transfer_leader(options: &TransferOptions) -> Result<()> {
 struct UsageOptions {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Count those of every datacenter.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     all_datacenters: bool,
@@ -212,6 +242,10 @@ fn usage(options: &UsageOptions) -> Result<()> {
         .target
         .request(Method::GET, "usage", parameters, &Value::Null)
         .context("Error fetching usage information")?;
+    if options.format.is_json() {
+        print_json(&json!(response));
+        return Ok(());
+    }
 
     let mut rows = vec![row!["Datacenter", "Nodes", "Services", "Instances"]];
     for (name, counts) in &response.by_datacenter {

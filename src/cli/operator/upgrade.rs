@@ -1,13 +1,14 @@
 //! `herald operator upgrade`: whether the servers can go back to the previous release.
 
 use anyhow::{Context, Result};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use herald_api::methods::operator::Upgrade;
 use herald_http_client::Method;
 use herald_wire::json;
 
 use super::target::Target;
+use crate::cli::output::{FormatFlag, print_json};
 use crate::cli::table::{row, table};
 use crate::cli::{Command, commands, print};
 
@@ -21,11 +22,17 @@ pub(super) const COMMANDS: [Command; 2] = commands! {
 struct StatusOptions {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    format: FormatFlag,
 }
 
 fn status(options: &StatusOptions) -> Result<()> {
     let upgrade: Upgrade =
         options.target.get("upgrade").context("Error reading the upgrade's status")?;
+    if options.format.is_json() {
+        print_json(&json!(upgrade));
+        return Ok(());
+    }
     print_upgrade(&upgrade);
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! `herald status`: shows the overview page of the web console in a form for terminals and scripts.
 
 mod servers;
+mod services;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,13 +19,15 @@ use herald_runtime::clock;
 use herald_types::Status;
 use herald_wire::json;
 
+use super::colour::Palette;
 use super::connection::{ConnectionFlags, FIRST_CLIENT};
 use super::exit::Exit;
 use super::flags::parse_duration;
 use super::interrupt::InterruptListener;
 use super::members::{self, Member};
-use super::table::{row, table};
-use super::text::{Format, escape, format_since, truncate_to_seconds};
+use super::output::{FormatFlag, format_json};
+use super::table::{health_table, row, table};
+use super::text::{escape, format_since, truncate_to_seconds, with_omitted};
 use super::{block_on, print};
 
 /// Wait time of the blocking query for `-watch`. It is short because a change among the Raft voters
@@ -57,9 +60,8 @@ const READ_FAILED: &str = "Error reading the status";
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
-    /// Output format: `text` or `json`.
-    #[arg(long, value_name = "format", default_value = "text")]
-    format: Format,
+    #[command(flatten)]
+    format: FormatFlag,
     /// Print the status again on every change, until interrupted.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     watch: bool,
@@ -115,7 +117,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
 fn report_before_bootstrap(
     client: &HttpClient,
     response: &OverviewResponse,
-    format: Format,
+    format: FormatFlag,
 ) -> Result<(), Exit> {
     // With ACLs, this request would wait for a leader that can resolve its token.
     block_on(async { drop(timeout(BOOTSTRAP_TIMEOUT, report_security(client)).await) })?;
@@ -197,7 +199,7 @@ impl OverviewResponse {
 }
 
 /// Prints the status on every change, until interrupted.
-async fn watch(client: &HttpClient, format: Format) -> Result<()> {
+async fn watch(client: &HttpClient, format: FormatFlag) -> Result<()> {
     let mut interruption = InterruptListener::listen()?;
     tokio::select! {
         failure = print_changes(client, format) => failure,
@@ -206,7 +208,7 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
 }
 
 /// Prints the status, and again on every change. Returns only with an error.
-async fn print_changes(client: &HttpClient, format: Format) -> Result<()> {
+async fn print_changes(client: &HttpClient, format: FormatFlag) -> Result<()> {
     report_security(client).await;
     // The first read is not retried: if it fails, the command line is most likely wrong.
     let first = fetch_overview(client, NON_BLOCKING_INDEX).await.context(READ_FAILED)?;
@@ -227,7 +229,7 @@ async fn print_changes(client: &HttpClient, format: Format) -> Result<()> {
         // that the text does not show.
         if text != last_printed {
             // JSON needs no separator, since programs read one value after another.
-            if format == Format::Text {
+            if !format.is_json() {
                 let now = clock::Utc::new(clock::since_epoch()).to_string();
                 print(&format!("--- {}\n", truncate_to_seconds(&now)));
             }
@@ -240,10 +242,11 @@ async fn print_changes(client: &HttpClient, format: Format) -> Result<()> {
     }
 }
 
-fn describe_error(error: &RequestError, format: Format) -> String {
-    match format {
-        Format::Text => format!("No status: {}\n", escape(&error.to_string())),
-        Format::Json => format!("{:#}\n", serde_json::json!({"Error": error.to_string()})),
+fn describe_error(error: &RequestError, format: FormatFlag) -> String {
+    if format.is_json() {
+        format!("{}\n", format_json(&serde_json::json!({"Error": error.to_string()})))
+    } else {
+        format!("No status: {}\n", escape(&error.to_string()))
     }
 }
 
@@ -252,14 +255,14 @@ fn render(
     response: &OverviewResponse,
     overview: &Overview<'_>,
     summary: Option<&Summary>,
-    format: Format,
+    format: FormatFlag,
 ) -> String {
-    if format == Format::Json {
-        return format!("{:#}\n", response.body);
+    if format.is_json() {
+        return format!("{}\n", format_json(&response.body));
     }
     // Until the cluster has been bootstrapped there is nothing to count.
     if overview.servers.is_empty() {
-        return format!("{}\n", escape(&overview.headline));
+        return format!("{}\n", headline(overview));
     }
     [
         counts(overview, summary),
@@ -269,6 +272,10 @@ fn render(
         failovers(overview),
     ]
     .concat()
+}
+
+fn headline(overview: &Overview<'_>) -> String {
+    Palette::for_stdout().paint(&escape(&overview.headline), &overview.status)
 }
 
 /// Renders the headline, the counts, and what `summary` says about the servers.
@@ -304,7 +311,7 @@ fn counts(overview: &Overview<'_>, summary: Option<&Summary>) -> String {
         let fails = "writes and other reads: catalog, keys, sessions, locks";
         rows.extend([row!["Works:", works], row!["Fails:", fails]]);
     }
-    format!("{}\n\n{}", escape(&overview.headline), table(&rows))
+    format!("{}\n\n{}", headline(overview), table(&rows))
 }
 
 /// Describes how many servers are alive, the size of the quorum, and the leader.
@@ -350,55 +357,43 @@ fn problems(overview: &Overview<'_>) -> String {
 }
 
 fn causes(overview: &Overview<'_>) -> String {
-    let rows = overview.causes.iter().map(|cause| {
-        let mut names = cause.services.iter().map(|service| &service.name).join(", ");
-        if cause.more > 0 {
-            names = format!("{names} and {} more", cause.more);
-        }
+    let mut rows = vec![row!["Cause", "Instances", "Since", "Services"]];
+    for cause in &overview.causes {
+        let names = cause.services.iter().map(|service| &service.name).join(", ");
         let since = format_since(json::time(&cause.since).as_deref());
-        row![cause.text, cause.instances, since, names]
-    });
-    let header = row!["Cause", "Instances", "Since", "Services"];
-    section(header, rows, overview.cause_count)
+        rows.push(row![cause.text, cause.instances, since, with_omitted(names, cause.more)]);
+    }
+    section(&table(&rows), overview.causes.len(), overview.cause_count)
 }
 
 /// Renders the services that are down or degraded.
 fn troubled_services(overview: &Overview<'_>) -> String {
-    let rows = overview.troubled.iter().map(|service| {
-        let state = if service.up == 0 { "down" } else { "degraded" };
-        let up = format!("{} of {}", service.up, service.all);
-        let since = format_since(json::time(&service.since).as_deref());
-        row![service.name, state, up, since, service.output]
-    });
-    let troubled_count = overview.services.down.saturating_add(overview.services.degraded);
-    section(row!["Service", "State", "Up", "Since", "Why"], rows, troubled_count)
+    let text = health_table(&services::rows(&overview.troubled), &[services::STATE_COLUMN]);
+    let total = overview.services.down.saturating_add(overview.services.degraded);
+    section(&text, overview.troubled.len(), total)
 }
 
 fn failovers(overview: &Overview<'_>) -> String {
-    let rows = overview.failing_over.iter().map(|failover| {
+    let mut rows = vec![row!["Failing over", "Answered by", "Datacenters"]];
+    for failover in &overview.failing_over {
         let answered_by = match failover.answered_by.as_str() {
             "" => "none",
             datacenter => datacenter,
         };
-        row![failover.name, answered_by, failover.datacenters]
-    });
-    let header = row!["Failing over", "Answered by", "Datacenters"];
-    section(header, rows, overview.failing_over.len() as u64)
+        rows.push(row![failover.name, answered_by, failover.datacenters]);
+    }
+    let count = overview.failing_over.len();
+    section(&table(&rows), count, count as u64)
 }
 
-/// Renders a table after a blank line. `total` is the number of entries: if `rows` has fewer, a
-/// last line says how many are omitted.
-fn section(header: Vec<String>, rows: impl Iterator<Item = Vec<String>>, total: u64) -> String {
+/// Puts a blank line before a `table` that covers `listed` of `total` entries. A last line says how
+/// many are omitted.
+fn section(table: &str, listed: usize, total: u64) -> String {
     if total == 0 {
         return String::new();
     }
-    let mut lines = rows.collect_vec();
-    let omitted = total.saturating_sub(lines.len() as u64);
-    lines.insert(0, header);
-
-    if omitted == 0 {
-        format!("\n{}", table(&lines))
-    } else {
-        format!("\n{}and {omitted} more\n", table(&lines))
+    match total.saturating_sub(listed as u64) {
+        0 => format!("\n{table}"),
+        omitted => format!("\n{table}and {omitted} more\n"),
     }
 }

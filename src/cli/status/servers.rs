@@ -10,9 +10,9 @@ use herald_http_client::{HttpClient, RequestError};
 use herald_runtime::clock;
 
 use crate::cli::operator::upgrade;
-use crate::cli::print;
 use crate::cli::table::row;
 use crate::cli::text::{escape, format_time};
+use crate::cli::{print, progress};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the servers must stay healthy before `-wait` ends, because a server that has just
@@ -74,8 +74,10 @@ pub(super) fn rows(summary: &Summary) -> Vec<Vec<String>> {
         Some(newest) => rows.push(row!["Backup:", newest.describe()]),
         None => rows.push(row!["Backup:", "none is scheduled"]),
     }
-    if let Some(progress) = &summary.upgrade {
-        rows.push(row!["Rollback:", upgrade::describe(progress)]);
+    if let Some(state) = &summary.upgrade
+        && state.can_go_back
+    {
+        rows.push(row!["Rollback:", upgrade::describe(state)]);
     }
 
     let mut list_servers = |label: &str, names: &str, consequence: &str| {
@@ -135,6 +137,7 @@ impl ServerBackup<'_> {
 
 /// Waits until a server may be stopped, and prints on standard error what it is waiting for.
 pub(super) async fn wait_until_safe(client: &HttpClient, timeout: Duration) -> Result<()> {
+    let progress = progress::spinner("Waiting until it is safe to stop a server");
     let start = clock::now();
     let mut safe_since = None;
     let mut last_without_digits = String::new();
@@ -157,13 +160,14 @@ pub(super) async fn wait_until_safe(client: &HttpClient, timeout: Duration) -> R
             // changes all the time and is not worth a line for each value.
             let without_digits = reason.replace(char::is_numeric, "");
             if without_digits != last_without_digits {
-                eprintln!("Waiting: {}", escape(&reason));
+                progress.suspend(|| eprintln!("Waiting: {}", escape(&reason)));
             }
             last_without_digits = without_digits;
             safe_since = None;
         } else {
             let since = safe_since.get_or_insert_with(clock::now);
             if since.elapsed() >= STABLE_TIME {
+                progress.finish_and_clear();
                 print("All servers are healthy, and it is safe to stop one.\n");
                 return Ok(());
             }
@@ -187,7 +191,7 @@ fn reason_not_to_stop(state: AutopilotState) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use herald_api::methods::operator::{ClusterHealth, ServerHealth};
+    use herald_api::methods::operator::{ClusterHealth, ServerHealth, Upgrade};
 
     use super::*;
 
@@ -259,6 +263,15 @@ mod tests {
             with_report(ServerReport { is_outside: true, ..ServerReport::default() }),
         ] {
             assert!(is_degraded(&summary), "{summary:?}");
+        }
+    }
+
+    #[test]
+    fn rollback_is_shown_only_during_an_upgrade() {
+        for can_go_back in [false, true] {
+            let upgrade = Some(Upgrade { can_go_back, ..Upgrade::default() });
+            let summary = Summary { upgrade, ..Summary::default() };
+            assert_eq!(rows(&summary).iter().any(|row| row[0] == "Rollback:"), can_go_back);
         }
     }
 }
