@@ -1,6 +1,5 @@
 """`consul acl`, `login` and `logout` in a cluster that mixes herald and Consul 1.8.7, and requires TLS."""
 
-import base64
 import json
 import time
 from pathlib import Path
@@ -8,20 +7,10 @@ from pathlib import Path
 import pytest
 
 from support import HERALD, becomes, eventually, needs, run
+from support.jwt import signed_jwt
 from support.secured import SecuredCluster, names
 
 pytestmark = needs("bind9-dnsutils", "openssl")
-
-
-def signed_jwt(claims):
-    """Returns a JWT that is signed with the RSA key in jwt.key."""
-
-    def encode(data):
-        return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-
-    text = ".".join(encode(json.dumps(part).encode()) for part in ({"alg": "RS256", "typ": "JWT"}, claims))
-    run("openssl", "dgst", "-sha256", "-sign", "jwt.key", "-out", "jwt.signature", input=text)
-    return f"{text}.{encode(Path('jwt.signature').read_bytes())}"
 
 
 class Commands:

@@ -22,6 +22,7 @@ from support import (
     attempt,
     becomes,
     eventually,
+    examples,
     http,
     needs,
     pages,
@@ -30,7 +31,7 @@ from support import (
     start,
     stop,
 )
-from support.kubernetes import API_FLAGS, PODS, SERVICES, SLICES, Kubernetes, fetch_kubernetes
+from support.kubernetes import API_FLAGS, CA, PODS, SERVICES, SLICES, Kubernetes, fetch_kubernetes
 from support.processes import memory_mb, replace_file
 
 pytestmark = needs("openssl", fetch_kubernetes)
@@ -189,6 +190,22 @@ def hand_over_to_outdated_standby(kube, server, active):
     standby.send_signal(signal.SIGCONT)
     eventually("it gives up the lock", lambda: re.search("cannot be read|session", read_log("sync")))
     assert instances(server, "late-default") == THREE_PODS
+
+
+def test_examples_in_the_help_sync_and_purge(kube, server):
+    # Provide what a pod has.
+    account = Path("/run/secrets/kubernetes.io/serviceaccount")
+    account.mkdir(parents=True)
+    (account / "ca.crt").symlink_to(Path(CA).resolve())
+    (account / "token").symlink_to(Path("token").resolve())
+    os.environ.update(KUBERNETES_SERVICE_HOST="127.0.0.1", KUBERNETES_SERVICE_PORT="6443")
+    kube.add_service("web", {"name": "web"})
+    kube.add_pod("a", "10.1.0.1")
+
+    sync, purge = examples.read("sync kubernetes")
+    examples.run_until(sync, lambda _: instances(server, "web"))
+    examples.run_to_end(purge)
+    expect_instances(server, "web", {})
 
 
 def web_addresses(server):
