@@ -46,7 +46,7 @@ def test_each_page_shows_the_state_of_the_cluster(browser, seeded_agents, name):
     with browser.console(seeded_agents[name]) as page:
         for route, text in PAGES.items():
             visit(page, route, text)
-            assert not page.locator(".problem, .banner").count(), (route, page.inner_text("main"))
+            assert not page.locator(".problem, .refusal, .banner").count(), (route, page.inner_text("main"))
         visit(page, "services?show=down", "1 of 40 services")
         page.get_by_label("Show").select_option("all")
         page.get_by_role("textbox", name="Name").fill("ail")
@@ -73,7 +73,7 @@ def test_consuls_link_opens_a_service_and_the_log_is_live(browser, server):
 
     with browser.page(f"{server.url}/ui/dc1/services/api/instances") as page:
         expect(page.locator("h1")).to_have_text("api")
-        visit(page, "cluster", "3 of 3 servers vote: 1 may fail")
+        visit(page, "cluster", "3 of 3 voters alive: tolerates 1 failure")
         press(page, "Follow the log")
         eventually("a line is shown", shows_a_line)
 
@@ -95,7 +95,7 @@ def test_each_page_is_reachable_without_a_mouse(browser, server):
     shortcuts = {
         "gs": "Services",
         "gn": "Nodes",
-        "gc": "servers vote",
+        "gc": "voters alive",
         "gd": "DNS",
         "gk": "Key/Value",
         "gl": "Sessions",
@@ -242,7 +242,7 @@ def test_maintenance_is_undone(browser, client):
         expect_text(page, "2 of 2 up")
         # For an instance registered at another agent, the console shows a command instead of a button.
         visit(page, "nodes/db-07", "0 of 5 up")
-        expect_text(page, "herald maint -http-addr=127.0.0.27:8500 -enable")
+        expect_text(page, "herald maint -enable")
 
 
 def test_deregistration_is_undone(browser, server, client):
@@ -262,7 +262,7 @@ def test_deregistration_is_undone(browser, server, client):
 
 def test_overview_names_causes_and_search_finds_metadata(browser, server):
     with browser.console(server) as page:
-        expect_text(page, re.compile(r"DNS queries to this agent: .*Changes: [1-9]"))
+        expect_text(page, re.compile(r"Lookups at this agent .*Catalog changes [1-9]"))
         expect_text(page, "dial tcp 10.20.1.2:8001", ".causes")
         assert page.locator(".services, .causes").get_by_role("link", name="payments").count() == 1
         server.put(
@@ -281,12 +281,12 @@ def test_list_of_nodes_shows_roles_and_counts(browser, server):
         assert sorted(role.strip() for role in roles) == ["leader", "server", "server"]
         for row in page.locator(".nodes > .is-passing").all_inner_texts():
             assert re.search(r"\b(\d+) of \1 up", row), row
-        expect_text(page.locator(".nodes > .is-warning").first, " down", ".status")
+        expect_text(page.locator(".nodes > .is-warning").first, "degraded", ".status")
 
 
 def test_cluster_page_shows_backups_and_downloads_a_snapshot(browser, server):
     with browser.console(server) as page:
-        visit(page, "cluster", "all servers are healthy; 1 may fail")
+        visit(page, "cluster", "all servers are healthy; failure tolerance 1")
         expect_text(page, "ago; every 1h")
         with page.expect_download() as download:
             press(page, "Download a snapshot")
@@ -364,7 +364,7 @@ def test_console_works_under_a_path_prefix_of_a_proxy_that_requires_a_token(brow
         page.get_by_label("Token").fill("secret")
         press(page, "Use this token")
         expect_text(page, "disk 91 % full")
-        for route, text in {**PAGES, "login": "This tab has a token"}.items():
+        for route, text in {**PAGES, "login": "You are logged in"}.items():
             visit(page, route, text)
         page.goto("http://127.0.0.1:8080/some/path/")
         expect_text(page, "payments is down")
@@ -391,10 +391,10 @@ def test_pages_stay_readable_without_a_leader_and_without_the_agent(browser, see
         for route, text in {**PAGES, "": "connection refused"}.items():
             visit(page, route, text)
             expect_text(page, "No leader", ".banner")
-        visit(page, "cluster", "1 of 3 servers vote: 1 more must come back")
+        visit(page, "cluster", "1 of 3 voters alive: 1 more needed for a quorum")
         visit(page, "services", "40 of 40 services")
         server.kill()
-        expect_text(page, "The agent does not answer. What you see is", ".banner")
+        expect_text(page, "The agent does not respond. What you see is", ".banner")
         expect_text(page, "not live", "header")
         expect_text(page, "payments")
     with browser.console(client) as page:

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.shared_sandbox, needs(*PACKAGES)]
 
 @needs("bind9-dnsutils")
 def test_callers_and_live_queries_are_shown(browser):
-    agent = seeded.start_alone("counting", "127.0.0.39", "-hcl=dns_config { callers { enabled = true } }")
+    agent = seeded.start_alone("counting", "127.0.0.39")
 
     def ask(name):
         run("dig", f"@{agent.address}", "-p8600", "-b127.0.0.77", name)
@@ -117,10 +117,12 @@ def use_weak_token(page, secret):
     """Checks that refusals give their reasons, are not retried at once, and leave the other pages working."""
     requests = []
     page.on("request", lambda request: requests.append(request.url))
-    page.locator("header").get_by_role("link", name="Log in").click()
     log_in(page, secret)
+    expect_text(page, "All 2 services are healthy")
+    assert not page.locator(".problem, .refusal").count()
+    assert_accessible(page, "the overview of a service's token")
+    visit(page, "doctor", "lacks permission 'operator:read'")
     expect_text(page, "token with AccessorID")
-    expect_text(page, "lacks permission 'operator:read'")
     # The console checks the leader every 3 s, which serves as a clock.
     begin = len(requests)
     for _ in range(2):
@@ -128,6 +130,8 @@ def use_weak_token(page, secret):
     assert all("status/leader" in url for url in requests[begin:]), requests[begin:]
     visit(page, "services", "2 of 2 services")
     visit(page, "services/web", "1 of 1 instance")
+    expect_text(page, "Explain this answer")
+    assert not page.locator(".problem, .refusal").count()
     visit(page, "dns?name=web.service.consul", "What each client gets")
     visit(page, "cluster", "alive")
     visit(page, "policies", "lacks permission 'acl:read'")
@@ -174,14 +178,21 @@ def test_access_is_managed_and_enforced(browser):
     for key in "shop/motd", "vault/key":
         agent.put(f"kv/{key}", "hello")
     with browser.console(agent) as page, browser.console(agent) as weak:
-        expect_text(page, "anonymous token lacks permission 'operator:read'")
+        expect(page.locator("h1")).to_have_text("Log in")
+        assert_accessible(page, "the login")
+        page.get_by_role("link", name="Continue without a token").click()
+        expect_text(page, "No service is visible")
+        visit(page, "services/web", "you lack the permission to read it")
         visit(page, "services", "Without a token, this page may be incomplete")
         page.get_by_role("main").get_by_role("link", name="Log in").click()
         log_in(page, str(uuid.uuid4()))
         expect_text(page, "The servers do not accept this token")
         log_in(page, root)
         expect_text(page, "2 of 2 services")
-        visit(page, "history?service=web", "by " + agent.get("acl/token/self")["AccessorID"][:8])
+        for status in "critical", "passing":
+            agent.put("catalog/register", seeded.instance("web", 1, 1, status))
+        visit(page, "history?service=web", "was registered by " + agent.get("acl/token/self")["Description"])
+        expect(page.locator(".changes .text").first).to_have_text("web-1 on vm-01: check service:web-1 turned passing")
 
         secret = create_objects(page, agent)
         edit_token(page, agent)
@@ -210,7 +221,7 @@ def test_new_agent_guides_the_user_and_follows_ui_config(browser):
         expect_text(page, "Nothing is registered yet")
         run("sh", "-c", page.inner_text("main code"))
         expect_text(page, "All 2 services are healthy")
-        visit(page, "services/hello", "1 of 1 instance takes traffic")
+        visit(page, "services/hello", "1 of 1 instance up")
         expect(page.get_by_role("link", name="Dashboard")).to_have_attribute(
             "href", "https://grafana.example/d?s=hello&dc=dc1"
         )
@@ -277,7 +288,7 @@ def test_another_datacenter_and_a_failover_to_it_are_shown(browser):
         there.put("catalog/register", seeded.instance("web", 2, 2, "critical", "no route"))
         expect_text(page, "no route")
         page.get_by_role("link", name="Cluster").click()
-        expect_text(page, "Only an agent there has this page")
+        expect_text(page, "Open this page at an agent of that datacenter")
 
 
 def test_overview_leads_with_the_problem_of_an_agent(browser):
@@ -288,3 +299,32 @@ def test_overview_leads_with_the_problem_of_an_agent(browser):
         expect_text(page, "failing reports a problem")
         expect_text(page, "Fix: make sure that snapshots.dir is writable")
         assert_accessible(page, "the problems")
+
+
+def test_dry_run_lists_the_rules_that_a_token_lacks(browser):
+    root = str(uuid.uuid4())
+    agent = seeded.start_alone(
+        "dry", "127.0.0.35", f'-hcl=acl {{ enabled = true, tokens {{ initial_management = "{root}" }} }}'
+    )
+    agent.put("kv/shop/motd", "hello")
+    with browser.page(f"{agent.url}/ui/#/login") as page:
+        log_in(page, root)
+        page.get_by_role("link", name="Access").click()
+        page.get_by_role("link", name="Dry run").click()
+        expect_text(page, "shop/")
+        assert_accessible(page, "the dry run")
+
+
+def test_guard_and_the_body_of_an_http_check_are_shown(browser):
+    agent = seeded.start_alone("guard", "127.0.0.36")
+    output = "HTTP GET http://{}/health: 503 Busy Output: \nno route to pg-main:5432 " + "x" * 200
+    for status in "passing", "critical":
+        for number in 1, 2:
+            agent.put(
+                "catalog/register", seeded.instance("web", number, 1, status, output, Meta={"dns-min-healthy": "1"})
+            )
+    with browser.console(agent) as page:
+        expect_text(page, "HTTP 503 Busy: no route to pg-main:5432", ".services")
+        expect_text(page, "x…", ".services")
+        visit(page, "services/web", "0 of 2 instances up, but dns-min-healthy keeps 1 in DNS")
+        expect_text(page, "HTTP 503 Busy: no route to pg-main:5432", ".instances")

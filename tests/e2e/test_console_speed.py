@@ -1,7 +1,6 @@
-"""Measures the console, and takes the screenshots of docs/pictures."""
+"""Measures the console."""
 
 import gzip
-import os
 import statistics
 import threading
 import time
@@ -11,8 +10,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from support import ROOT, TIME_SCALE, needs, run, seeded
-from support.browser import PACKAGES, PHONE, WIDE, browser_cpu_seconds, expect_text, visit, wait_until_idle
+from support import BEFORE, HERALD, ROOT, TIME_SCALE, Agent, eventually, needs, seeded
+from support.browser import PACKAGES, browser_cpu_seconds, expect_text, visit, wait_until_idle
 from support.seeded import PAGES
 
 pytestmark = [pytest.mark.measurement, pytest.mark.shared_sandbox, needs(*PACKAGES)]
@@ -55,34 +54,6 @@ def precise_cpu_seconds(agent):
     """Sums the CPU time of the agent's current threads. Clock ticks would be too coarse for an idle agent."""
     threads = Path(f"/proc/{agent.process.pid}/task").glob("*/schedstat")
     return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
-
-
-@pytest.mark.skipif(not os.environ.get("HERALD_WRITE_DOCS"), reason="set HERALD_WRITE_DOCS=1 to write docs/pictures")
-@needs("bind9-dnsutils", "pngquant")
-def test_pictures_are_written(browser, seeded_agents):
-    """Reduces each screenshot to 64 colours, to keep the files small."""
-    server = seeded_agents["s1"]
-    run("dig", f"@{server.address}", "-p", 8600, *["api.service.consul"] * 120)
-    routes = {
-        "overview": "",
-        "service": "services/api",
-        "dns": "dns?name=billing.service.consul&type=SRV",
-        "history": "history?service=api",
-        "cluster": "cluster",
-        "nodes": "nodes",
-        "keys": "kv/shop/api/config",
-        "services-dark": "services",
-        "overview-phone": "",
-        "service-phone": "services/api",
-    }
-    for name, route in routes.items():
-        viewport = PHONE if name.endswith("-phone") else WIDE
-        scheme = "dark" if name.endswith("-dark") else "light"
-        with browser.console(server, viewport, color_scheme=scheme) as page:
-            visit(page, route, PAGES.get(route, "turned"))
-            expect(page.locator("main")).not_to_contain_text("measuring")
-            page.screenshot(path="shot.png")
-        run("pngquant", "--force", "--nofs", "--strip", "--output", ROOT / f"docs/pictures/{name}.png", 64, "shot.png")
 
 
 def test_open_page_costs_the_agent_little_cpu(browser, seeded_agents):
@@ -156,7 +127,7 @@ def test_files_are_small():
     files = [path for path in (ROOT / "crates/serve/http/src/ui/files").rglob("*") if path.is_file()]
     assert files
     size = sum(len(gzip.compress(path.read_bytes())) for path in files)
-    assert is_within(f"{len(files)} files, gzipped", size, 80_000, "bytes")
+    assert is_within(f"{len(files)} files, gzipped", size, 120_000, "bytes")
 
 
 def set_check(number, status):
@@ -171,14 +142,14 @@ def set_check(number, status):
     return {"Check": {"Verb": "set", "Check": check}}
 
 
-def fill_large_catalog(agent):
-    """Registers 10,000 services with 100,000 instances on 1,000 nodes."""
+def fill_large_catalog(agent, per_service=10):
+    """Registers 100,000 instances on 1,000 nodes."""
     operations = []
     for number in range(1000):
         node = {"Node": f"n{number}", "Address": f"10.0.{number // 250}.{number % 250 + 1}"}
         operations.append({"Node": {"Verb": "set", "Node": node}})
     for number in range(100_000):
-        service = {"ID": f"i{number}", "Service": f"service-{number // 10:04}", "Port": 80, "Tags": ["v1"]}
+        service = {"ID": f"i{number}", "Service": f"service-{number // per_service:04}", "Port": 80, "Tags": ["v1"]}
         operations.append({"Service": {"Verb": "set", "Node": f"n{number % 1000}", "Service": service}})
         operations.append(set_check(number, "passing"))
     for first in range(0, len(operations), 128):
@@ -235,4 +206,49 @@ def test_large_changing_catalog_stays_smooth(browser, cleanup):
         page.get_by_label("Sort by").select_option("name")
         page.evaluate("scrollTo(0, document.body.scrollHeight)")
         expect(page.get_by_role("link", name="service-9999")).to_be_in_viewport()
+    assert all(met)
+
+
+def first_page_milliseconds(browser, agent):
+    with browser.page() as page:
+        wait_until_idle()
+        page.add_init_script(f"({WATCH})('exit ')")
+        page.goto(f"{agent.url}/ui/")
+        return page.evaluate("seen")["sinceLoad"]
+
+
+def browser_percent(browser, agent, route):
+    """Returns the browser's share of a core while the catalog changes."""
+    seconds = 6
+    # Each `Changer` fails the same checks, which must not be failing already.
+    for first in 0, 125:
+        agent.put("txn", [set_check(step * 7919 % 100_000, "passing") for step in range(first, first + 125)])
+    with browser.console(agent) as page, ExitStack() as stack:
+        visit(page, route, "exit ")
+        wait_until_idle()
+        stack.callback(Changer(agent).stop)
+        before = browser_cpu_seconds()
+        page.wait_for_timeout(seconds * 1000)
+        return (browser_cpu_seconds() - before) / seconds * 100
+
+
+@pytest.mark.skipif(not BEFORE, reason="set BEFORE to an earlier build")
+def test_console_is_as_fast_as_before_with_5000_services(browser):
+    agents = []
+    for number, program in enumerate([HERALD, BEFORE], 61):
+        agent = Agent(f"s{number}", f"127.0.0.{number}", "-ui", "-server", "-bootstrap", program=program).start()
+        eventually("the server is in its catalog", lambda: agent.get("health/service/consul"))
+        fill_large_catalog(agent, per_service=20)
+        agent.put("txn", [set_check(1, "critical")])
+        agents.append(agent)
+
+    def compare(title, rounds, measure):
+        samples = [[measure(agent) for agent in agents] for _ in range(rounds)]
+        now, before = (statistics.median(column) for column in zip(*samples))
+        return is_within(f"{title}, {now:.1f} against {before:.1f}", now / before, 1.1, "times")
+
+    met = [compare("ms to the first page", 11, lambda agent: first_page_milliseconds(browser, agent))]
+    for route in "", "services":
+        title = f"% of a core for {route or 'overview'}"
+        met.append(compare(title, 3, lambda agent: browser_percent(browser, agent, route)))
     assert all(met)

@@ -16,7 +16,7 @@ from support import processes
 from support.settings import WORK
 from support.waiting import eventually
 
-PACKAGES = "chromium", "fonts-dejavu-core"
+PACKAGES = "chromium", "fonts-dejavu-core", "fonts-inter", "fonts-jetbrains-mono"
 WIDE = {"width": 1400, "height": 900}
 PHONE = {"width": 390, "height": 844}
 NARROWEST = {"width": 320, "height": 640}

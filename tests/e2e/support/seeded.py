@@ -36,12 +36,13 @@ PAGES = {
     "nodes/db-07": "Agent not live or unreachable",
     "cluster": "1 alive, 1 failed",
     "dns?name=billing.service.consul&type=SRV": "connection refused",
+    "doctor": "Fix: ",
     "queries": "stable-api",
     "kv/shop/api/config": '"retries": 3',
     "sessions": "shop/locks/report",
     "history?kind=membership": "Node db-07 failed",
     "search?q=refused": "Failing checks",
-    "login": "This tab has no token",
+    "login": "You are not logged in",
 }
 
 
