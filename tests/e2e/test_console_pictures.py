@@ -51,12 +51,12 @@ def test_map_shows_what_depends_on_a_service_that_is_down(browser, demo):
 
 def test_charts_show_values_for_the_pointer_and_the_keyboard(browser, demo):
     with browser.page(demo) as page:
-        errors = page.get_by_role("slider", name="Lookup errors")
-        errors.hover()
-        expect(errors).to_have_text(re.compile(r"^[1-9]\d* (this minute|at \d\d:\d\d)$"))
+        changes = page.get_by_role("slider", name="Catalog changes")
+        changes.hover()
+        expect(changes).to_have_text(re.compile(r"^[1-9]\d* (this minute|at \d\d:\d\d)$"))
         page.mouse.move(0, 0)
         expect(page.locator(".cursor")).to_have_count(0)
-        errors.press("ArrowLeft")
+        changes.press("ArrowLeft")
         expect(page.locator(".cursor")).to_have_count(3)
 
 
